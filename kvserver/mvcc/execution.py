@@ -280,14 +280,12 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
         return True  # a look at thousands of ranges would take long itself
     keys = 0
     for request in txn.ranges:
-        count = store.estimate(request.key, request.range_end)
-        if isinstance(request, RangeRequest) and request.revision <= 0:
-            options = options_of(request)
-            if options.count_only:
-                count = 0
-            elif options.limit > 0 and not (options.sorted or options.filtered):
-                count = min(count, options.limit)
-        keys += count
+        if isinstance(request, RangeRequest):
+            keys += store.estimate(request.key, request.range_end, options_of(request))
+        else:
+            keys += store.estimate(request.key, request.range_end)
+        if keys > limit:
+            break
     return keys > limit
 
 

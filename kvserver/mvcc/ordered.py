@@ -209,6 +209,21 @@ class OrderedKeys:
             keys += buckets[high][:high_place]
         return keys[:limit] if limit else keys
 
+    def last(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
+        """Return the last ``limit`` keys of [start, end), the largest first."""
+        if end is not None and end <= start:
+            return []
+        low, low_place, high, high_place = self._bounds(start, end)
+        keys: list[bytes] = []
+        for position in range(min(high, len(self._buckets) - 1), low - 1, -1):
+            bucket = self._buckets[position]
+            until = high_place if position == high else len(bucket)
+            first = max(low_place if position == low else 0, until - limit + len(keys))
+            keys += reversed(bucket[first:until])
+            if len(keys) == limit:
+                break
+        return keys
+
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return how many keys [start, end) holds."""
         if end is not None and end <= start:

@@ -13,6 +13,7 @@ from collections.abc import Generator
 from itertools import accumulate
 
 from kvserver import errors
+from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.records import body_of, parse_key_value, without_value
 from kvserver.mvcc.requests import Header
 from kvserver.mvcc.store import Store
@@ -55,9 +56,7 @@ class RangeCursor:
         self._sent = 0
         self._records: list[bytes] = []
         self._slices: Generator[list[bytes], None, None] | None = None
-        self._count = -1
-        if self._revision == store.revision:
-            self._count = store.count_now(request.key, request.range_end)
+        self._range = request.key, request.range_end
         self.done = False
 
     def _check_kept(self) -> None:
@@ -116,13 +115,11 @@ class RangeCursor:
 
     def _last(self, parts: list[bytes]) -> Generator[None, None, bytes]:
         """Return the last chunk, which tells what the whole range holds."""
-        assert self._slices is not None
-        count = self._count
-        if count < 0:
-            count = self._sent + len(self._records)
-            for records in self._slices:
-                count += len(records)
-                yield
+        count = self._sent
+        if self._count_only or not self._left:
+            self._check_kept()
+            counting = self._store.pinned_range_slices(*self._range, RangeOptions(count_only=True), self._revision)
+            count = (yield from counting).count
         self.done = True
         more = b"\x18\x01" if count > self._sent and not self._count_only else b""
         return _framed([self._head, *parts, more, b"\x20" + varint(count) if count else b""])

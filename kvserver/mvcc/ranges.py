@@ -10,11 +10,12 @@ import heapq
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from itertools import islice
+from operator import attrgetter
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from kvserver import errors
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
-from kvserver.mvcc.records import body_of, parse_key_value, without_value
+from kvserver.mvcc.records import decode_all, without_value
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest
 
@@ -41,9 +42,17 @@ class RangeOptions(NamedTuple):
         )
 
     @property
-    def sorted(self) -> bool:
-        """Whether the answer has to be sorted; by key ascending it is already."""
-        return self.sort_order != RangeRequest.NONE or self.sort_target != RangeRequest.KEY
+    def backwards(self) -> bool:
+        """Whether the answer begins with the last key."""
+        return self.sort_order == RangeRequest.DESCEND and self.sort_target == RangeRequest.KEY
+
+    def fetched_of(self, count: int) -> int:
+        """Return how many of a range's ``count`` keys may have to be fetched for the answer."""
+        if self.count_only:
+            return 0
+        if 0 < self.limit < count and self.sort_target == RangeRequest.KEY and not self.filtered:
+            return self.limit
+        return count
 
     def check(self) -> None:
         """Check the options.
@@ -79,15 +88,15 @@ def run(slices: Generator[None, None, _Result]) -> _Result:
 
 
 _SORT_FIELDS: dict[int, Callable[[KeyValue], int | bytes]] = {
-    RangeRequest.VERSION: lambda message: message.version,
-    RangeRequest.CREATE: lambda message: message.create_revision,
-    RangeRequest.MOD: lambda message: message.mod_revision,
-    RangeRequest.VALUE: lambda message: message.value,
+    RangeRequest.VERSION: attrgetter("version"),
+    RangeRequest.CREATE: attrgetter("create_revision"),
+    RangeRequest.MOD: attrgetter("mod_revision"),
+    RangeRequest.VALUE: attrgetter("value"),
 }
 
 
 class Shape:
-    """Filters, sorts and limits records that arrive in slices, in key order."""
+    """Filters, sorts and limits records that arrive in slices, in key order or ``backwards``, as the options say."""
 
     def __init__(self, options: RangeOptions) -> None:
         self._options = options
@@ -104,10 +113,11 @@ class Shape:
         options = self._options
         if options.count_only:
             return True
-        return 0 < options.limit <= len(self._found) and not (options.sorted or options.filtered)
+        # Behind a filter only one more match tells that the limit cuts something.
+        return 0 < options.limit <= len(self._found) - options.filtered
 
     def take(self, records: list[bytes]) -> None:
-        """Take the next records in key order."""
+        """Take the next records."""
         options = self._options
         if options.count_only:
             return
@@ -123,10 +133,8 @@ class Shape:
         # Descending order is taken from the end, where ties must come with the first key last.
         step = -1 if self._descending else 1
         first = self._matched
-        items = [
-            (field(parse_key_value(body_of(record))), step * (first + place), record)
-            for place, record in enumerate(records)
-        ]
+        places = range(step * first, step * (first + len(records)), step)
+        items = list(zip(map(field, decode_all(records)), places, records, strict=True))
         items.sort(reverse=self._descending)
         if self._options.limit > 0:
             del items[self._options.limit :]
@@ -147,8 +155,6 @@ class Shape:
         more = 0 < limit < (self._matched if options.filtered else count)
         records = self._found
         if self._field is None:
-            if self._descending:
-                records.reverse()
             if limit:
                 del records[limit:]
         elif len(self._runs) == 1:
@@ -178,8 +184,7 @@ def _filtered(records: list[bytes], options: RangeOptions) -> list[bytes]:
     low_mod, high_mod = options.min_mod_revision, options.max_mod_revision
     low_create, high_create = options.min_create_revision, options.max_create_revision
     kept = []
-    for record in records:
-        message = parse_key_value(body_of(record))
+    for record, message in zip(records, decode_all(records), strict=True):
         if low_mod and message.mod_revision < low_mod:
             continue
         if high_mod and message.mod_revision > high_mod:

@@ -23,6 +23,7 @@ from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.hashing import hash_slices
 from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended
 from kvserver.mvcc.ranges import RangeOptions, RangeResult, Shape, run
+from kvserver.mvcc.reader import RangeReader
 from kvserver.mvcc.records import (
     PREFIXES,
     body_offset,
@@ -88,24 +89,22 @@ class Store(Versions):
         super().__init__()
         self.leases: Leases = NoLeases() if leases is None else leases
         self.before_compaction: list[Callable[[], None]] = []
-        self._open: list[bytes] | None = None
-        self._suspended: list[bytes] | None = None
         self._compaction = CompactionJob(self)
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
-    def estimate(self, key: bytes, range_end: bytes) -> int:
-        """Estimate cheaply how many keys a range would touch, to choose between ``range`` and ``range_slices``."""
+    def estimate(self, key: bytes, range_end: bytes, options: RangeOptions = _ALL) -> int:
+        """Return about how many records a range would touch, to choose between ``range`` and ``range_slices``."""
         if not range_end:
             return 1
         end = _end(key, range_end)
-        return self._order.count(key, end) + self._deleted.count(key, end)
-
-    def count_now(self, key: bytes, range_end: bytes) -> int:
-        """Return how many keys [key, range_end) holds; -1 if only reading it can tell, while a txn is suspended."""
-        if self._suspended is not None:
-            return -1
-        return self._order.count(key, _end(key, range_end))
+        changes = 0
+        if options.revision > 0 or self._suspended:
+            for _, entry in self.entries_from((options.revision if options.revision > 0 else self.revision) + 1):
+                changes += 1 if isinstance(entry, bytes) else len(entry)
+                if changes > SLICE_KEYS // 2:
+                    return self.count_kept(key, end)
+        return options.fetched_of(self._order.count(key, end)) + changes
 
     def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL) -> RangeResult:
         """Read [key, range_end) at once.
@@ -151,33 +150,42 @@ class Store(Versions):
             found = [] if record is None else [record]
             return self._shaped(found, len(found), options)
         end = _end(key, range_end)
-        # How many keys have to be fetched, 0 if all: the limit comes last, behind filters and sorting.
-        limit = 0 if options.sorted or options.filtered else max(0, options.limit)
-        if revision == self._current and self._suspended is None:
+        if revision == self._current and not self._suspended:
             count = self._order.count(key, end)
-            if options.count_only:
+            wanted = options.fetched_of(count)
+            if not wanted:
                 return RangeResult([], count, False)
-            if (limit or count) <= SLICE_KEYS:
+            if wanted <= SLICE_KEYS:
                 live = self._live
-                keys = self._order.range(key, end, limit)
-                return self._shaped([live[k] for k in keys], count, options)
+                take = self._order.last if options.backwards else self._order.range
+                return self._shaped([live[k] for k in take(key, end, wanted)], count, options)
+        with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
+            return (yield from self._read_slices(reader, options))
+
+    @staticmethod
+    def _read_slices(reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
+        """Fetch no more than the answer needs, unless the keys have to be counted one by one."""
+        count = yield from reader.count()
+        yield
+        written_from = max(options.min_mod_revision, options.min_create_revision)
+        if count is None:
+            slices = reader.slices(backwards=options.backwards)
+        elif not (wanted := options.fetched_of(count)):
+            return RangeResult([], count, False)
+        elif written_from > 0:
+            slices = yield from reader.written_from(written_from, options.backwards)
         else:
-            count = -1
+            slices = reader.slices(wanted, options.backwards)
         shape = Shape(options)
-        total = 0
-        slices = self.record_slices(key, end, revision)
-        try:
-            for records in slices:
-                total += len(records)
-                if not shape.full:
-                    shape.take(records)
-                elif count >= 0:
-                    break
-                yield
-        finally:
-            slices.close()
-        result = yield from shape.result(total if count < 0 else count)
-        return result
+        seen = 0
+        for records in slices:
+            seen += len(records)
+            if not shape.full:
+                shape.take(records)
+            if count is not None and shape.full:
+                break
+            yield
+        return (yield from shape.result(seen if count is None else count))
 
     def record_slices(self, key: bytes, end: bytes | None, revision: int) -> Generator[list[bytes], None, None]:
         """Read the records of [key, end) as of ``revision``, in key order, about SLICE_KEYS at a time.
@@ -192,35 +200,8 @@ class Store(Versions):
         Raises:
             StateReplacedError: another member's state has taken the place of this one.
         """
-        pin = self.pin(revision)
-        log = self._log
-        try:
-            cursor: bytes | None = key
-            while cursor is not None:
-                if self._log is not log:
-                    raise errors.StateReplacedError
-                if revision == self._current and self._suspended is None:
-                    live = self._live
-                    keys = self._order.range(cursor, end, SLICE_KEYS)
-                    records = [live[k] for k in keys]
-                    cursor = keys[-1] + b"\0" if len(keys) == SLICE_KEYS else None
-                else:
-                    records, cursor = self._slice_at(cursor, end, revision)
-                yield records
-        finally:
-            self.unpin(pin)
-
-    def _slice_at(self, cursor: bytes, end: bytes | None, revision: int) -> tuple[list[bytes], bytes | None]:
-        """Read about SLICE_KEYS keys from ``cursor`` as of ``revision``; return records and the next cursor."""
-        keys = self._order.range(cursor, end, SLICE_KEYS)
-        full = len(keys) == SLICE_KEYS
-        deleted = self._deleted.range(cursor, keys[-1] if full else end, SLICE_KEYS)
-        if deleted:
-            full = full or len(deleted) == SLICE_KEYS
-            keys = sorted(keys + deleted)[:SLICE_KEYS] if full else sorted(keys + deleted)
-        get_at = self.get_at
-        records = [record for key in keys if (record := get_at(key, revision)) is not None]
-        return records, keys[-1] + b"\0" if full else None
+        with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
+            yield from reader.slices()
 
     @staticmethod
     def _shaped(records: list[bytes], count: int, options: RangeOptions) -> RangeResult:

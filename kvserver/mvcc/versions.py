@@ -1,7 +1,7 @@
 """Versions: every kept version of every key, and the reads that follow from them.
 
 This is the state that the parts of a store share: :class:`~kvserver.mvcc.store.Store` writes it, ``compaction`` removes
-from it what no read can see any more, ``hashing`` and ``snapshot`` read it through.
+from it what no read can see any more, ``reader``, ``hashing`` and ``snapshot`` read it.
 
 State, for every key:
 - ``_live``: key -> record of its current version. Deleted keys are not in it.
@@ -26,12 +26,12 @@ What must not live here: anything that changes a key.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from kvserver.mvcc.history import History, has_once, last_at, members
 from kvserver.mvcc.ordered import OrderedKeys
 from kvserver.mvcc.records import is_tombstone, mod_revision
-from kvserver.mvcc.revision_log import RevisionLog
+from kvserver.mvcc.revision_log import Entry, RevisionLog
 
 
 class Versions:
@@ -49,6 +49,8 @@ class Versions:
         self._order = OrderedKeys()
         self._deleted = OrderedKeys()
         self._log = RevisionLog(2)
+        self._open: list[bytes] | None = None  # the records of the txn under way, which are not in the log yet
+        self._suspended: list[bytes] | None = None  # the same between two steps of that txn
         self._leased = False  # whether any key may hang on a lease
         self._pins: dict[int, int] = {}
         self._next_pin = 0
@@ -61,6 +63,17 @@ class Versions:
     def log(self) -> RevisionLog:
         """The records by revision; read only."""
         return self._log
+
+    def entries_from(self, revision: int) -> Iterator[tuple[int, Entry | list[bytes]]]:
+        """Yield (revision, records) of all changes from ``revision`` on, last those of a txn under way."""
+        if revision <= self.revision:
+            yield from self._log.items(revision, self.revision + 1)
+        if revision <= self.revision + 1 and (records := self._open or self._suspended):
+            yield self.revision + 1, records
+
+    def count_kept(self, start: bytes, end: bytes | None) -> int:
+        """Return how many keys of [start, end) have a version, deleted keys too."""
+        return self._order.count(start, end) + self._deleted.count(start, end)
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         """Return the record of a key as of ``revision``, which must not be compacted; None if it did not exist."""

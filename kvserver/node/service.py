@@ -21,6 +21,7 @@ from kvserver.errors import KvError
 from kvserver.flags import parse_url
 from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
+from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.txn import Txn, has_put
 from kvserver.node.core import formats
 from kvserver.node.core.cluster_version import knows_users
@@ -215,7 +216,10 @@ class NodeService:
     def _range_now(self, request: RangeRequest, done: Done) -> None:
         store = self._store
         try:
-            if store.estimate(request.key, request.range_end) > store.SLICE_KEYS:
+            if (
+                request.range_end
+                and store.estimate(request.key, request.range_end, options_of(request)) > store.SLICE_KEYS
+            ):
                 self._engine.add_job(self._machine.range_slices(request), done)
                 return
             done(self._machine.range(request))

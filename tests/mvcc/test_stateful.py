@@ -198,7 +198,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.b.revision == revision
         assert [decode(record) for record in self.b.range(b"\0", b"\0").kvs] == kvs
         assert self.b.range(b"\0", b"\0", RangeOptions(limit=1)).count == len(kvs)
-        assert self.b.count_now(b"\0", b"\0") in (-1, len(kvs))
+        assert self.b.range(b"\0", b"\0", RangeOptions(count_only=True)).count == len(kvs)
         there = {kv.key: kv for kv in kvs}
         for key in KEYS:
             wanted = [there[key]] if key in there else []

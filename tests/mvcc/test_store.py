@@ -231,7 +231,9 @@ def test_estimates_are_not_below_the_truth() -> None:
     assert store.estimate(b"b", b"d") == 2
     assert store.estimate(b"b", b"\0") == 4
     store.delete_range(b"c")
-    assert store.estimate(b"b", b"d") == 2
+    assert store.estimate(b"b", b"d") == 1
+    assert store.estimate(b"b", b"d", RangeOptions(revision=store.revision - 1)) == 2
+    assert store.estimate(b"a", b"\0", RangeOptions(limit=2)) == 2
 
 
 def test_an_adopted_store_is_the_other_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,179 @@
+"""A range of keys as of one revision, read in slices while the store goes on changing.
+
+There are two ways into the past. The *walk* looks up each key that the range has or ever had in its history, so it
+costs what the range holds. The other way takes the present and corrects it by the changes since, from the revision log,
+so it costs what was written meanwhile. Both give the same records. A reader spends on the log at most about what the
+walk would cost, and walks while it has not caught up with the log.
+
+What must not live here: filters, sorting and limits (``ranges``), and anything that changes a key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+
+from kvserver import errors
+from kvserver.mvcc.ordered import OrderedKeys, sorted_slices
+from kvserver.mvcc.records import decode, is_tombstone, key_of
+from kvserver.mvcc.versions import Versions
+
+LOG_RECORDS_PER_KEY = 2
+"""Records of the log that take about as long to read as the walk takes for one key."""
+
+CHANGED_KEYS_MAX = 40_000
+"""Changed keys that a reader remembers. A set of many more takes milliseconds whenever it grows."""
+
+
+class Changes:
+    """What has happened to the keys of [start, end) after a revision, as far as the log has been read.
+
+    Attributes:
+        keys: those that were written or deleted.
+        existed: those of ``keys`` that existed at the revision.
+        growth: how many keys were created, less those deleted.
+    """
+
+    def __init__(self, store: Versions, start: bytes, end: bytes | None, revision: int) -> None:
+        self._store = store
+        self._start = start
+        self._end = end
+        self._main = revision + 1
+        self._sub = 0
+        self.keys: set[bytes] = set()
+        self.existed = OrderedKeys()
+        self.growth = 0
+
+    def within_reach(self, records_max: int) -> bool:
+        """Return whether reading ``records_max`` more records may be enough to catch up."""
+        return self._store.revision - self._main < records_max and len(self.keys) < CHANGED_KEYS_MAX
+
+    def read(self, records_max: int) -> bool:
+        """Read on in the log and in the txn under way; return whether all changes up to now are known."""
+        records: list[bytes | None] = []
+        done = True
+        for main, entry in self._store.entries_from(self._main):
+            room = records_max - len(records)
+            members = (entry,) if isinstance(entry, bytes) else entry
+            first = self._sub if main == self._main else 0
+            some = members[first : first + room]
+            records += some
+            # The place stays within this revision: a txn under way may add to it.
+            self._main, self._sub = main, first + len(some)
+            if self._sub < len(members):
+                done = False
+                break
+        self._note(records)
+        return done
+
+    def _note(self, records: Sequence[bytes | None]) -> None:
+        start, end, keys = self._start, self._end, self.keys
+        for record in filter(None, records):
+            key = key_of(record)
+            if key < start or (end is not None and key >= end):
+                continue
+            growth = -1 if is_tombstone(record) else int(decode(record).version == 1)
+            self.growth += growth
+            if key not in keys:
+                keys.add(key)
+                if growth <= 0:
+                    self.existed.add(key)
+
+
+class RangeReader:
+    """Reads [start, end) as of a revision, which is pinned within ``with``.
+
+    Every step raises StateReplacedError once another member's state has taken the place of this one.
+
+    Args:
+        store: what is read.
+        start: first key.
+        end: the first key behind the range; None for every key >= ``start``.
+        revision: one that the store still has.
+        slice_keys: how many keys, or records of the log, a step reads.
+    """
+
+    def __init__(self, store: Versions, start: bytes, end: bytes | None, revision: int, slice_keys: int) -> None:
+        self._store = store
+        self._log = store.log
+        self._start = start
+        self._end = end
+        self._revision = revision
+        self._slice_keys = slice_keys
+        self._changes = Changes(store, start, end, revision)
+        self._log_records_max = LOG_RECORDS_PER_KEY * store.count_kept(start, end)
+
+    def __enter__(self) -> RangeReader:
+        self._pin = self._store.pin(self._revision)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._store.unpin(self._pin)
+
+    def count(self) -> Generator[None, None, int | None]:
+        """Return how many keys the range held; None if it is cheaper to count what :meth:`slices` yields."""
+        if not (yield from self._catch_up(self._changes)):
+            return None
+        return self._store._order.count(self._start, self._end) - self._changes.growth
+
+    def slices(self, wanted: int = 0, backwards: bool = False) -> Iterator[list[bytes]]:
+        """Yield the records in key order, a slice at a time; a slice may be empty.
+
+        Args:
+            wanted: how many will probably be enough; the first slice is no longer.
+            backwards: whether to begin with the last key.
+        """
+        store, changes, revision = self._store, self._changes, self._revision
+        start, end = self._start, self._end
+        take = OrderedKeys.last if backwards else OrderedKeys.range
+        size = min(wanted or self._slice_keys, self._slice_keys)
+        log_slice = min(self._log_records_max, self._slice_keys)
+        while True:
+            self._check_state()
+            caught_up = changes.within_reach(self._log_records_max) and changes.read(log_slice)
+            keys = take(store._order, start, end, size)
+            if others := take(changes.existed if caught_up else store._deleted, start, end, size):
+                keys = sorted(dict.fromkeys(keys + others), reverse=backwards)[:size]
+            if caught_up:
+                live, changed = store._live, changes.keys
+                found = [store.get_at(key, revision) if key in changed else live[key] for key in keys]
+                yield list(filter(None, found))
+            else:
+                yield self._looked_up(keys)
+            if len(keys) < size:
+                return
+            start, end = (start, keys[-1]) if backwards else (keys[-1] + b"\0", end)
+            size = self._slice_keys
+
+    def written_from(self, first: int, backwards: bool) -> Generator[None, None, Iterator[list[bytes]]]:
+        """Return :meth:`slices` that may leave out keys which were not written at revision ``first`` or later.
+
+        ``first`` may be compacted: the log still has each version that the reader's own revision sees.
+        """
+        changes = Changes(self._store, self._start, self._end, first - 1)
+        if not (yield from self._catch_up(changes)):
+            return self.slices(backwards=backwards)
+        size = self._slice_keys
+        keys = yield from sorted_slices(list(changes.keys), size)
+        if backwards:
+            keys.reverse()
+        return (self._looked_up(keys[at : at + size]) for at in range(0, len(keys), size))
+
+    def _catch_up(self, changes: Changes) -> Generator[None, None, bool]:
+        """Read the log, a slice a step; return whether its end was reached for less than the walk costs."""
+        left = self._log_records_max
+        while left > 0 and changes.within_reach(left):
+            self._check_state()
+            if changes.read(min(left, self._slice_keys)):
+                return True
+            left -= self._slice_keys
+            yield
+        return False
+
+    def _looked_up(self, keys: list[bytes]) -> list[bytes]:
+        self._check_state()
+        get_at, revision = self._store.get_at, self._revision
+        return [record for key in keys if (record := get_at(key, revision)) is not None]
+
+    def _check_state(self) -> None:
+        if self._store.log is not self._log:
+            raise errors.StateReplacedError
