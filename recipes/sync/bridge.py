@@ -35,6 +35,7 @@ from recipes.client.background import background_loop, on_background_thread, pos
 from recipes.client.clock import now
 from recipes.client.forking import Origin
 from recipes.sync.callbacks import Lane
+from recipes.sync.threads import run_on_thread
 
 if TYPE_CHECKING:
     from recipes.client.client import Client
@@ -323,7 +324,9 @@ def leave(
     """
 
     async def work() -> bool:
-        with in_a_hurry(kind is not None and not issubclass(kind, Exception)):
+        if kind is None or issubclass(kind, Exception):
+            return bool(await manager.__aexit__(kind, error, traceback))
+        with in_a_hurry():
             return bool(await manager.__aexit__(kind, error, traceback))
 
     return run(work())
@@ -493,15 +496,17 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
                 results.append(function(*(wrap(argument) for argument in args)))
             except BaseException as error:
                 errors.append(error)
+
+        def ended() -> None:
             try:
                 loop.call_soon_threadsafe(done.set)
             except RuntimeError:
                 logger.debug("%r ended after the process's loop", function)
 
+        run_on_thread(body, ended)
         served = _served.get()
         if served is not None:
             served.functions += 1
-        threading.Thread(target=body, name="recipes-work", daemon=True).start()
         cancelled: asyncio.CancelledError | None = None
         reminder: asyncio.TimerHandle | None = None
         while not done.is_set():

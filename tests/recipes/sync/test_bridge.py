@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import os
 import signal
 import subprocess
@@ -12,8 +14,8 @@ from subprocess import PIPE
 
 import pytest
 
-from recipes.sync import Client, Registry, Session, SessionState
-from recipes.sync.bridge import telling
+from recipes.sync import Client, Registry, Session, SessionState, threads
+from recipes.sync.bridge import run, telling, working
 from recipes.sync.callbacks import THREADS_MAX
 from tests.support.processes import NodeProcess
 
@@ -49,6 +51,33 @@ def test_a_function_is_told_in_order_and_never_twice_at_a_time() -> None:
     for _ in range(50 * functions):
         assert done.acquire(timeout=SECONDS)
     assert told == [list(range(50))] * functions
+
+
+def test_work_reuses_a_thread_but_not_its_context(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "IDLE_SECONDS", SECONDS)
+    tenant = contextvars.ContextVar("tenant", default="")
+
+    def handle() -> tuple[threading.Thread, str]:
+        before = tenant.get()
+        tenant.set("shop")
+        return threading.current_thread(), before
+
+    assert len({run(working(handle)()) for _ in range(20)}) == 1
+    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.001)
+    thread, _ = run(working(handle)())
+    thread.join(SECONDS)
+    assert not thread.is_alive()
+
+
+def test_work_never_waits_for_a_thread_while_idle_ones_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0005)
+    meet = working(threading.Barrier(20, timeout=SECONDS).wait)
+
+    async def together() -> list[int]:
+        return await asyncio.gather(*(meet() for _ in range(20)))
+
+    for _ in range(20):
+        assert sorted(run(together())) == list(range(20))
 
 
 def test_a_slow_listener_does_not_delay_the_news_of_a_loss(client: Client) -> None:

@@ -1,0 +1,54 @@
+"""The threads on which functions that do work run, such as a queue's handler.
+
+A function never waits for a thread: it gets the one that became idle last, or a new one. Starting a thread for each
+function would cost the loop as much as a request does. The standard library's executor does not fit: its threads keep
+the process from ending, and never end when idle.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextvars import Context
+from queue import Empty, SimpleQueue
+
+from recipes.client.forking import after_fork_in_child
+
+IDLE_SECONDS = 2.0
+"""A thread ends after so long without work, and with it what functions left in ``threading.local``."""
+
+_Inbox = SimpleQueue[tuple[Callable[[], None], Callable[[], None]]]
+
+_idle: dict[_Inbox, bool] = {}
+"""The inboxes of idle threads, oldest first. Who takes one out, which is atomic, decides what its thread does next."""
+
+after_fork_in_child(_idle.clear)
+
+
+def run_on_thread(function: Callable[[], None], ended: Callable[[], None]) -> None:
+    """Call a function on a thread that does nothing else meanwhile, with no context variable set.
+
+    Args:
+        function: The function; it must not raise.
+        ended: Called after it, when the thread can be given the next function.
+    """
+    try:
+        inbox, _ = _idle.popitem()
+    except KeyError:
+        inbox = SimpleQueue()
+        threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
+    inbox.put((function, ended))
+
+
+def _serve(inbox: _Inbox) -> None:
+    while True:
+        try:
+            function, ended = inbox.get(timeout=IDLE_SECONDS)
+        except Empty:
+            if _idle.pop(inbox, False):
+                return
+            continue
+        Context().run(function)
+        _idle[inbox] = True
+        ended()
+        del function, ended  # an idle thread keeps no item and no result alive
