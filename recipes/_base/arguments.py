@@ -11,8 +11,9 @@ import math
 import os
 import socket
 from collections.abc import Callable
+from datetime import timedelta
 from types import TracebackType
-from typing import TypeVar
+from typing import TypeVar, overload
 
 from recipes.errors import AcquireTimeoutError, WaitTimeoutError
 
@@ -73,6 +74,42 @@ def number(name: str, value: float, *, zero: bool = False, most: float | None = 
     return value
 
 
+@overload
+def in_seconds(value: float | timedelta) -> float: ...
+
+
+@overload
+def in_seconds(value: None) -> None: ...
+
+
+def in_seconds(value: float | timedelta | None) -> float | None:
+    """Return a ``timedelta`` as seconds, and anything else as it is, unchecked."""
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def duration(name: str, value: float | timedelta, *, zero: bool = False, most: float | None = None) -> float:
+    """Return seconds or a ``timedelta`` as seconds, checked as by :func:`number`.
+
+    >>> duration("delay", timedelta(minutes=2))
+    120.0
+    """
+    return number(name, in_seconds(value), zero=zero, most=most, unit="seconds")
+
+
+def whole_seconds(name: str, value: int | timedelta, *, least: int = 1, most: int | None = None) -> int:
+    """Return whole seconds or a ``timedelta`` as seconds, checked as by :func:`whole_number`.
+
+    >>> whole_seconds("ttl", timedelta(milliseconds=2500))
+    Traceback (most recent call last):
+    ValueError: ttl=2.5 s: give whole seconds
+    """
+    if isinstance(value, timedelta):
+        if value.microseconds:
+            raise ValueError(f"{name}={value.total_seconds()} s: give whole seconds")
+        value = int(value.total_seconds())
+    return whole_number(name, value, least=least, most=most)
+
+
 def plain_name(what: str, name: str) -> str:
     """Return ``name`` if it can be one part of a key: text, not empty, without slashes.
 
@@ -110,7 +147,7 @@ def check_client(client: C) -> C:
     raise TypeError(f'client={client!r}: give the client first, then the name: Lock(kv, "name")')
 
 
-def check_timeout(timeout: float | None) -> float | None:
+def check_timeout(timeout: float | timedelta | None) -> float | None:
     """Return a number of seconds to wait if it is one.
 
     Raises:
@@ -121,7 +158,7 @@ def check_timeout(timeout: float | None) -> float | None:
     Traceback (most recent call last):
     ValueError: timeout=0: give seconds above 0
     """
-    return None if timeout is None else number("timeout", timeout, unit="seconds")
+    return None if timeout is None else duration("timeout", timeout)
 
 
 class Within:
@@ -139,12 +176,12 @@ class Within:
 
     def __init__(
         self,
-        timeout: float | None,
+        timeout: float | timedelta | None,
         sentence: Callable[[str], str],
         error: type[WaitTimeoutError | AcquireTimeoutError] = WaitTimeoutError,
     ) -> None:
         self._timeout = check_timeout(timeout)
-        self._limit = asyncio.timeout(timeout)
+        self._limit = asyncio.timeout(self._timeout)
         self._sentence = sentence
         self._error = error
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
 from typing import Any, TypeVar
 
-from recipes._base.arguments import number, whole_number
+from recipes._base.arguments import duration, whole_number
 from recipes.errors import SessionLostError
 
 logger = logging.getLogger(__name__)
@@ -25,9 +26,18 @@ class Stoppable:
 
     def __init__(self) -> None:
         self._stopped: dict[asyncio.Task[Any], bool] = {}
+        self._stop_next = False
 
     async def run(self, loop: Coroutine[Any, Any, None]) -> None:
         """Run a loop until it ends, or until :meth:`stop`, which cancels it."""
+        if self._stop_next:
+            loop.close()
+            try:
+                await asyncio.sleep(0)  # the stop is also for loops that were started together with this one
+            finally:
+                self._stop_next = False
+            logger.info("run() returns at once: stop() was called before it")
+            return
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         cancelling = task.cancelling()
@@ -41,7 +51,8 @@ class Stoppable:
             del self._stopped[task]
 
     def stop(self) -> None:
-        """End the loops that run now."""
+        """End the loops that run now; if none does, the next one, since a signal may come just before it begins."""
+        self._stop_next = not self._stopped
         for task, stopped in self._stopped.items():
             if not stopped:
                 self._stopped[task] = True
@@ -49,13 +60,13 @@ class Stoppable:
 
 
 async def handle(
-    jobs: AsyncIterator[J], handler: Callable[[J], Awaitable[None]], *, concurrency: int, drain: float
+    jobs: AsyncIterator[J], handler: Callable[[J], Awaitable[None]], *, concurrency: int, drain: float | timedelta
 ) -> None:
     """Run ``handler(job)`` for each job until cancelled, or until there are no more.
 
     Args:
         jobs: Where jobs come from. Each is entered before its handler runs, and left after it.
-        handler: Handles one job.
+        handler: Handles one job; the application's function is wrapped in a :class:`~recipes._base.functions.Handler`.
         concurrency: How many jobs are handled at a time.
         drain: Seconds that handlers under way are given at the end before they are cancelled; a second cancellation
             cancels them at once.
@@ -64,40 +75,46 @@ async def handle(
         Exception: what taking the next job raised.
     """
     whole_number("concurrency", concurrency)
-    number("drain", drain, zero=True, unit="seconds")
-    running: set[asyncio.Task[None]] = set()
+    drain = duration("drain", drain, zero=True)
+    running: dict[asyncio.Task[None], J] = {}
     try:
         async for job in jobs:
-            name = repr(job)
-            task = asyncio.create_task(_handle(job, name, handler), name=f"recipes-{name}")
-            running.add(task)
-            task.add_done_callback(running.discard)
+            task = asyncio.create_task(handle_one(job, handler), name="recipes-job")
+            running[task] = job
+            task.add_done_callback(running.pop)
             if len(running) >= concurrency:
                 await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        if running:
-            logger.info("waiting up to %g s for %d jobs under way", drain, len(running))
-            await _drain(set(running), drain)
+        await drain_jobs(running, drain)
 
 
-async def _handle(job: J, name: str, handler: Callable[[J], Awaitable[None]]) -> None:
+async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
+    """Enter a job, run its handler and leave it; a failure is logged."""
+    name = ""
     try:
         async with job:
-            await handler(job)
+            try:
+                await handler(job)
+            except Exception:
+                name = repr(job)  # afterwards it is no longer held
+                raise
     except SessionLostError as error:
         logger.warning("%s", error)
     except Exception:
-        logger.exception("%s failed", name)  # as it was when it came: afterwards it is no longer held
+        logger.exception("%s failed", name or repr(job))
 
 
-async def _drain(running: set[asyncio.Task[None]], seconds: float) -> None:
-    """Wait for tasks, then cancel those that are left, and wait for their end."""
+async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: float) -> None:
+    """Wait for the tasks of jobs, then cancel those that are left, and wait for their end."""
+    if not running:
+        return
+    logger.info("waiting up to %g s for %d jobs under way", seconds, len(running))
     try:
         await asyncio.wait(running, timeout=seconds)
     finally:
         late = {task for task in running if not task.done()}
         for task in late:
-            logger.warning("%s is cancelled: not finished in time", task.get_name())
+            logger.warning("%r is cancelled: not finished in time", running[task])
             task.cancel()
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

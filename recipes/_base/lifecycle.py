@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from datetime import timedelta
 from types import TracebackType
 from typing import ParamSpec, Self, TypeVar
 
@@ -107,7 +108,7 @@ class News:
             self._waiters.discard(waiter)
 
     async def wait_for(
-        self, condition: Callable[[], bool], timeout: float | None, sentence: Callable[[str], str]
+        self, condition: Callable[[], bool], timeout: float | timedelta | None, sentence: Callable[[str], str]
     ) -> None:
         """Wait until a condition holds, looking at all news.
 

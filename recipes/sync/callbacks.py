@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
+from recipes._base.functions import perform_blocking
 from recipes.client.forking import after_fork_in_child
 
 logger = logging.getLogger(__name__)
@@ -45,8 +46,8 @@ class Lane:
     def call_next(self) -> None:
         """Call the function once."""
         try:
-            self.function(*self._calls.popleft())
-        except Exception:
+            perform_blocking(self.function, *self._calls.popleft())
+        except BaseException:  # sys.exit() would end only this thread, and the function would never be told again
             logger.exception("%r failed", self.function)
 
 

@@ -403,6 +403,8 @@ def is_function(annotation: ast.expr) -> bool:
 def kind_of(function: ast.Subscript) -> str:
     """Return how the recipes use a function of this type: to tell, to ask, or to have work done."""
     returns = ast.unparse(function.slice.elts[1])  # type: ignore[attr-defined]
+    if returns == "object":  # a listener, plain or async
+        return "telling"
     if "Awaitable" in returns or "Coroutine" in returns:
         return "working"
     return "telling" if returns == "None" else "answering"
