@@ -9,7 +9,10 @@ import asyncio
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Any
+
+HOSTS_FILE = "/etc/hosts"
 
 Certificate = Mapping[str, Any]
 
@@ -85,11 +88,25 @@ def _address_of(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 async def resolve(host: str) -> frozenset[str]:
     """Ask the system's name service; see :data:`Resolve`."""
-    loop = asyncio.get_running_loop()
+    if _address_of(host) is not None:
+        return await asyncio.to_thread(_names_of, host)
     try:
-        if _address_of(host) is not None:
-            name, _ = await loop.getnameinfo((host, 0), socket.NI_NAMEREQD)
-            return frozenset((name.removesuffix("."),))
-        return frozenset(str(found[4][0]) for found in await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-    except OSError:
+        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):  # a name with an empty or overlong label is the latter
         return frozenset()
+    return frozenset(str(one[4][0]) for one in found)
+
+
+def _names_of(address: str) -> frozenset[str]:
+    """Return all names of an address. The C library tells those of one line of the hosts file only, Go those of all."""
+    names: list[str] = []
+    with suppress(OSError):  # it has no name
+        name, aliases, _ = socket.gethostbyaddr(address)
+        names += (name, *aliases)
+    wanted = _address_of(address)
+    with suppress(OSError), open(HOSTS_FILE, encoding="utf-8", errors="replace") as file:  # not every system has one
+        for line in file:
+            words = line.partition("#")[0].split()
+            if words and _address_of(words[0]) == wanted:
+                names += words[1:]
+    return frozenset(name.removesuffix(".") for name in names)

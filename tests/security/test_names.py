@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import doctest
+import socket
+from pathlib import Path
 
 import pytest
 
@@ -63,3 +65,15 @@ async def test_a_certificate_with_names_has_to_be_that_of_the_machine(
     alternatives: tuple[tuple[str, str], ...], address: str, fits: bool
 ) -> None:
     assert await names.is_from({"subjectAltName": alternatives}, address, resolve) is fits
+
+
+@pytest.mark.asyncio
+async def test_all_names_of_an_address_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = tmp_path / "hosts"
+    monkeypatch.setattr(names, "HOSTS_FILE", str(hosts))
+    monkeypatch.setattr(socket, "gethostbyaddr", lambda address: ("short", ["alias.example.com."], [address]))
+    assert await names.resolve("::1") == {"short", "alias.example.com"}
+    hosts.write_text("::1 short\n\n# ::1 former\n::2 other\n0:0:0:0:0:0:0:1\tb b.example.org # remark\n")
+    assert await names.resolve("::1") == {"short", "alias.example.com", "b", "b.example.org"}
+    assert await names.is_from({"subjectAltName": (("DNS", "*.example.org"),)}, "::1", names.resolve)
+    assert not await names.is_from({"subjectAltName": (("DNS", "*.example.net"),)}, "::1", names.resolve)
