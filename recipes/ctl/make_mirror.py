@@ -1,8 +1,8 @@
 """``make-mirror``: copies keys to another cluster, and then follows their changes.
 
 The keys are read at one revision, and followed from the next one on, so none is missed between the two. Changes are
-written in the source's order, several revisions in one txn where no key occurs twice. Outages of either side are waited
-out. A write whose answer was lost is sent again: nobody else writes what is mirrored.
+written in the source's order, several revisions in one txn where no key occurs twice. A side that is away or busy is
+waited for. A write whose answer was lost is sent again: nobody else writes what is mirrored.
 
 The copies have no leases, and other keys of the destination are left alone.
 """
@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from kvserver.errors import TooManyRequestsError
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes.client.client import Client
@@ -29,6 +30,7 @@ from recipes.ctl.invocation import Invocation
 from recipes.ctl.progress import Progress
 from recipes.ctl.settings import credentials_of
 from recipes.errors import (
+    ClientError,
     CompactedError,
     DeadlineExceededError,
     OutcomeUnknownError,
@@ -44,7 +46,10 @@ GATHER_SECONDS = 0.002
 
 RETRY_SECONDS = 1.0
 TXN_BYTES_MAX = 1 << 20
-"""Of keys and values in one txn: servers take 1.5 MiB unless told otherwise."""
+"""Of one txn: servers take 1.5 MiB unless told otherwise."""
+
+FRAMING_BYTES = 16
+"""What the protocol adds to the key and the value of an operation, at most."""
 
 PAGE_KEYS = 500
 """Keys read at once."""
@@ -71,7 +76,7 @@ async def _mirror(invocation: Invocation, source: Client) -> None:
     files = [flags.text(f"dest-{name}") or None for name in ("cacert", "cert", "key")]
     tls = Tls(*files) if any(files) or not flags.on("dest-insecure-transport") else None
     async with Client(
-        invocation.words[0].split(","),
+        invocation.words[0],
         timeout=invocation.timeout,
         dial_timeout=flags.seconds("dial-timeout"),
         tls=tls,
@@ -185,7 +190,7 @@ class Mirror:
         part: list[Operation] = []
         size = 0
         for operation in operations:
-            added = len(operation.value) if isinstance(operation, Put) else 0
+            added = FRAMING_BYTES + len(operation.key) + (len(operation.value) if isinstance(operation, Put) else 0)
             if part and (len(part) == self._operations_max or size + added > TXN_BYTES_MAX):
                 await self._write_once(part)
                 part, size = [], 0
@@ -202,11 +207,14 @@ class Mirror:
             self._progress.tell(f"{self.total} writes, {rate:.0f} a second")
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Call until a server answers; say once that there is none."""
+        """Call until a server takes the call; say once that none does."""
         while True:
             try:
                 answer = await call()
-            except (UnavailableError, DeadlineExceededError, OutcomeUnknownError) as error:
+            except ClientError as error:
+                is_away = isinstance(error, UnavailableError | DeadlineExceededError | OutcomeUnknownError)
+                if not is_away and error.message != TooManyRequestsError.message:
+                    raise
                 if not self._is_waiting:
                     self._is_waiting = True
                     self._invocation.complain(f"waiting for a server: {error}")

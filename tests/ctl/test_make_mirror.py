@@ -13,8 +13,11 @@ from contextlib import contextmanager
 
 import pytest
 
+from kvserver.errors import NoSpaceError, TooManyRequestsError
 from recipes import Client, Delete, Put
+from recipes.ctl import make_mirror
 from recipes.ctl.cli import main
+from recipes.errors import client_error
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
@@ -94,3 +97,39 @@ def test_flags_that_contradict_each_other() -> None:
         errors = io.BytesIO()
         assert main(["make-mirror", *arguments], io.BytesIO(), io.BytesIO(), errors, {}) == 128
         assert text in errors.getvalue().decode()
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_long_keys_count_towards_the_size_of_a_request() -> None:
+    with NodeProcess() as node:
+        async with Client(node.endpoint, timeout=30) as kv:
+            await asyncio.gather(*(kv.put(f"app/{number:020000}", "") for number in range(100)))
+
+            async def has_copied(count: int) -> bool:
+                assert process.poll() is None
+                return len(await content(kv, "copy/")) == count
+
+            with mirror(node, node, "--prefix=app/", "--dest-prefix=copy/") as process:
+                await until(lambda: has_copied(100))
+                await kv.delete("app/", prefix=True)
+                await until(lambda: has_copied(0))
+
+
+@pytest.mark.processes
+def test_a_busy_destination_is_waited_for_and_a_full_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    refusals = [TooManyRequestsError(), TooManyRequestsError(), NoSpaceError()]
+
+    async def refuse(self: Client, **operations: object) -> None:
+        refusal = refusals.pop(0)
+        raise client_error(refusal.code, refusal.message)
+
+    monkeypatch.setattr(Client, "txn", refuse)
+    monkeypatch.setattr(make_mirror, "RETRY_SECONDS", 0)
+    errors = io.BytesIO()
+    with NodeProcess() as node:
+        for command, code in ((["put", "k", "v"], 0), (["make-mirror", node.endpoint], 1)):
+            assert main([f"--endpoints={node.endpoint}", *command], io.BytesIO(), io.BytesIO(), errors, {}) == code
+    waiting, end = errors.getvalue().decode().splitlines()
+    assert "waiting for a server: etcdserver: too many requests" in waiting
+    assert "database space exceeded" in end
