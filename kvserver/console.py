@@ -120,7 +120,13 @@ def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
     local = [f"https://{host}:{address_of(url).port}" for url in secure for host in ("localhost", "127.0.0.1")]
     context = ssl.create_default_context(cadata=authorities.decode("ascii", "replace"))
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_cert_chain(*shown)
+    try:
+        context.load_cert_chain(*shown, password="")  # without one OpenSSL asks on the terminal
+    except OSError as error:
+        raise StartupError(
+            f"the console cannot show {shown[0]}: it and {shown[1]} have to be a certificate and its key, and the key "
+            f"must not be encrypted ({error.strerror})"
+        ) from error
     node = Credentials(tls)
     refusals = {url: _refusal(context, node, address_of(url).host) for url in (*secure, *local)}
     endpoints = [url for url, refusal in refusals.items() if not refusal]

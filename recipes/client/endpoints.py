@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from recipes._base.environment import split_endpoints
+
 DEFAULT_PORT = 2379
 
 
@@ -32,7 +34,7 @@ class Endpoint:
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
-    """Parse one address, a comma-separated list, or a sequence of addresses.
+    """Parse one address, a list with commas or spaces, or a sequence of addresses.
 
     Raises:
         ValueError: an address is not understood; the message names it.
@@ -42,8 +44,8 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
     >>> parse_endpoints("https://[::1]:7")
     (Endpoint(host='::1', port=7, tls=True),)
     """
-    texts = endpoints.split(",") if isinstance(endpoints, str) else [part for e in endpoints for part in e.split(",")]
-    parsed = tuple(_parse_one(text.strip()) for text in texts if text.strip())
+    texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints))
+    parsed = tuple(map(_parse_one, texts))
     if not parsed:
         raise ValueError(f'no endpoint in {endpoints!r}: give at least one, for example "127.0.0.1:{DEFAULT_PORT}"')
     return parsed

@@ -49,7 +49,7 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
     if any(files) or not read("insecure-transport", _truth, True):
         tls = Tls(*files).context()
     if read("insecure-skip-tls-verify", _truth, False):
-        tls = tls or ssl.create_default_context()
+        tls = tls or Tls().context()
         tls.check_hostname = False
         tls.verify_mode = ssl.CERT_NONE
     return ChannelConfig.parse(

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -25,6 +26,7 @@ from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
 from recipes.client.settings import ChannelConfig
+from recipes.client.tls import why_refused
 from recipes.errors import UnavailableError
 
 logger = logging.getLogger(__name__)
@@ -134,6 +136,7 @@ class Pool:
         waiting = deque(candidates)
         dialing: dict[asyncio.Task[None], Server] = {}
         reasons = []
+        hint = "; is one running there?"
         loop = asyncio.get_running_loop()
         try:
             while waiting or dialing:
@@ -151,6 +154,8 @@ class Pool:
                         raise error
                     server.failed(time.monotonic())
                     reasons.append(f"{server.endpoint} ({_reason(error, server.endpoint)})")
+                    if isinstance(error.__cause__, ssl.SSLError):
+                        hint = ""
         finally:
             if dialing:
                 for task in dialing:
@@ -159,7 +164,7 @@ class Pool:
                 for task, server in dialing.items():
                     if not task.cancelled() and task.exception() is None and server.connection is not None:
                         self._spare(server.connection)
-        raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}; is one running there?")
+        raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
 
     async def _open(self, server: Server) -> None:
         """Connect to one endpoint, unless a usable connection to it is there."""
@@ -257,6 +262,8 @@ async def _close_quietly(connection: GrpcConnection) -> None:
 
 
 def _reason(error: BaseException, endpoint: Endpoint) -> str:
+    if isinstance(error.__cause__, ssl.SSLError):
+        return why_refused(error.__cause__, "Tls(ca=...), --cacert or ETCDCTL_CACERT")
     if isinstance(error, GrpcError):
         return error.message.removeprefix(f"connecting to {endpoint.host}:{endpoint.port}: ")
     if isinstance(error, TimeoutError):

@@ -63,7 +63,7 @@ class ChannelConfig:
             name = tls.server_name
             tls = tls.context()
         elif tls is None and any(endpoint.tls for endpoint in parsed):
-            tls = ssl.create_default_context()
+            tls = Tls().context()
         elif tls is not None and not isinstance(tls, ssl.SSLContext):
             raise TypeError(f"tls={tls!r}: give Tls(ca=..., cert=..., key=...) or an ssl.SSLContext")
         return cls(parsed, timeout, dial_timeout, tls, always, name, user, password)

@@ -7,6 +7,8 @@ import ssl
 from dataclasses import dataclass
 from os import PathLike
 
+from kvserver.security.failures import is_authority_unknown, meaning_of
+
 
 @dataclass(frozen=True, slots=True)
 class Tls:
@@ -63,6 +65,20 @@ def accept_what_go_accepts(context: ssl.SSLContext) -> ssl.SSLContext:
     """
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
+
+
+def why_refused(error: ssl.SSLError, ca_setting: str) -> str:
+    """Return why a handshake with a server failed, and what to do.
+
+    Args:
+        error: What OpenSSL raised.
+        ca_setting: What the user names the file of authorities with, such as ``--cacert``.
+    """
+    if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE") or isinstance(error, ssl.SSLEOFError):
+        return "it answered without TLS; if the server speaks no TLS, write http://"
+    if is_authority_unknown(error):
+        return f"{meaning_of(error)}; {ca_setting} names the file with the certificate that signed the server's"
+    return meaning_of(error)
 
 
 def _no_password() -> str:

@@ -17,12 +17,13 @@ from functools import partial
 from math import inf
 
 from recipes.client.client import Client
+from recipes.client.tls import Tls
 from recipes.ctl.application import connected
 from recipes.ctl.exits import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.gotext import quote
 from recipes.ctl.invocation import Invocation
 from recipes.ctl.progress import Progress
-from recipes.ctl.settings import tls_context
+from recipes.ctl.settings import endpoints_of, http_tls_context
 from recipes.errors import RecipeError
 
 CLEANUP_SECONDS_MAX = 30.0
@@ -232,7 +233,7 @@ async def _measured(invocation: Invocation, client: Client, work: Callable[[], A
         await client.compact(deleted.revision, physical=True, timeout=CLEANUP_SECONDS_MAX)
         invocation.line(f"Compacted with revision {deleted.revision}")
     if invocation.flags.on("auto-defrag"):
-        for endpoint in invocation.flags.texts("endpoints"):
+        for endpoint in endpoints_of(invocation.flags):
             invocation.line(f"Defragmenting {quote(endpoint)}")
             await client.maintenance.defragment(endpoint, timeout=CLEANUP_SECONDS_MAX)
             invocation.line(f"Defragmented {quote(endpoint)}")
@@ -247,11 +248,11 @@ def _resident_bytes(invocation: Invocation, when: str) -> float:
     """
     from urllib.request import urlopen
 
-    endpoint = invocation.flags.texts("endpoints")[0]
-    tls = tls_context(invocation.flags)
+    endpoint = endpoints_of(invocation.flags)[0]
+    tls = http_tls_context(invocation.flags)
     url = endpoint if "://" in endpoint else f"http{'s' if tls is not None else ''}://{endpoint}"
     try:
-        with urlopen(f"{url}/metrics", timeout=invocation.timeout, context=tls) as response:
+        with urlopen(f"{url}/metrics", timeout=invocation.timeout, context=tls or Tls().context()) as response:
             for line in response:
                 name, _, value = line.decode().partition(" ")
                 if name == "process_resident_memory_bytes":

@@ -16,7 +16,7 @@ from recipes.console.options import Options, parse_listen
 from recipes.console.server import Console
 from recipes.ctl.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.invocation import Invocation
-from recipes.ctl.settings import credentials_of, tls_context
+from recipes.ctl.settings import credentials_of, endpoints_of, http_tls_context, tls_context
 
 
 def run(invocation: Invocation) -> None:
@@ -30,15 +30,12 @@ def run(invocation: Invocation) -> None:
     except ValueError as error:
         raise bad_args(f"--listen={flags.text('listen')}: {error}") from None
     credentials = credentials_of(invocation)
-    http_tls = tls_context(flags)
-    if http_tls is not None:
-        http_tls.set_alpn_protocols(["http/1.1"])
     connection = Connection(
-        tuple(flags.texts("endpoints")),
+        tuple(endpoints_of(flags)),
         timeout=invocation.timeout,
         dial_timeout=flags.seconds("dial-timeout"),
         tls=tls_context(flags),
-        http_tls=http_tls,
+        http_tls=http_tls_context(flags),
         user=None if credentials is None else credentials.user,
         password="" if credentials is None else credentials.password,
         must_sign_in=flags.on("sign-in") and credentials is None,
@@ -74,11 +71,17 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
         raise bad_args("--cert-file and --key-file belong together")
     if not cert_file:
         return
+
+    def no_passphrase() -> str:
+        raise bad_args(
+            f"--key-file={key_file}: the key is encrypted; give one that is not, readable by this user alone"
+        )
+
     try:
         for name in (cert_file, key_file):
             with open(name, "rb"):
                 pass
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file, no_passphrase)
     except ssl.SSLError as error:
         reason = f"no certificate that fits --key-file={key_file} ({error.reason})"
         raise bad_args(f"--cert-file={cert_file}: {reason}") from None

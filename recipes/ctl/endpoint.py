@@ -10,7 +10,7 @@ from kvserver.proto import rpc_pb2
 from recipes.ctl.exits import EXIT_ERROR, CommandError
 from recipes.ctl.invocation import Invocation
 from recipes.ctl.printers.base import Health
-from recipes.ctl.settings import make_client
+from recipes.ctl.settings import endpoints_of, make_client
 from recipes.ctl.transport import CallError, Client
 
 
@@ -21,7 +21,7 @@ def cluster_endpoints(invocation: Invocation) -> list[str]:
         CommandError: the members cannot be read.
     """
     if not invocation.flags.on("cluster"):
-        return invocation.flags.texts("endpoints")
+        return endpoints_of(invocation.flags)
     try:
         members = invocation.client().call(
             "Cluster/MemberList",

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Protocol
 
-from recipes._base.environment import split_user
+from recipes._base.environment import split_endpoints, split_user
 from recipes.ctl.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.flags import FlagSet
 from recipes.ctl.transport import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Client, Credentials
@@ -44,7 +45,7 @@ def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
     if flags.text("discovery-srv"):
         raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: name the servers with --endpoints")
     if endpoints is None:
-        endpoints = flags.texts("endpoints")
+        endpoints = endpoints_of(flags)
     tls = tls_context(flags)
     credentials = credentials_of(asker)
     if not endpoints:
@@ -61,6 +62,18 @@ def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
         request_bytes_max=flags.number("max-request-bytes") or REQUEST_BYTES_MAX,
         answer_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
     )
+
+
+def endpoints_of(flags: FlagSet) -> list[str]:
+    """Return the addresses of ``--endpoints``.
+
+    Raises:
+        CommandError: one has no host.
+    """
+    try:
+        return split_endpoints(",".join(flags.texts("endpoints")))
+    except ValueError as error:
+        raise CommandError(EXIT_ERROR, str(error)) from None
 
 
 def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
@@ -91,7 +104,7 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
             for path in (cert, key):
                 with open(path, "rb"):
                     pass
-            context.load_cert_chain(cert, key)
+            _load_pair(context, cert, key)
     except ssl.SSLError:
         raise bad_args("tls: failed to find any PEM data in certificate input") from None
     except OSError as error:
@@ -102,6 +115,51 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
+    """Load the client's certificate; the passphrase of its key is asked for only where there is a terminal."""
+    import ssl
+
+    was_asked = False
+
+    def passphrase() -> str:
+        nonlocal was_asked
+        if not _has_terminal():
+            raise bad_args(
+                f"--key={key}: the key is encrypted, and there is no terminal to ask for its passphrase; "
+                "give one that is not, readable by this user alone"
+            )
+        from getpass import getpass
+
+        was_asked = True
+        return getpass("Enter PEM pass phrase:")
+
+    try:
+        context.load_cert_chain(cert, key, passphrase)
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            raise bad_args("tls: private key does not match public key") from None
+        if was_asked:
+            raise bad_args(f"--key={key}: the key is encrypted, and this is not its passphrase") from None
+        raise
+
+
+def _has_terminal() -> bool:
+    """Return whether somebody can be asked, also where standard input is a pipe."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR))
+    except OSError:
+        return os.isatty(0)
+    return True
+
+
+def http_tls_context(flags: FlagSet) -> ssl.SSLContext | None:
+    """Return :func:`tls_context` for the pages that servers have beside gRPC, such as ``/metrics``."""
+    context = tls_context(flags)
+    if context is not None:
+        context.set_alpn_protocols(["http/1.1"])
     return context
 
 

@@ -112,10 +112,10 @@ def _reason(error: OSError, target: Target) -> str:
     if target.secure:
         import ssl
 
-        if isinstance(error, ssl.SSLCertVerificationError):
-            return f"{error}; --cacert names the file with the certificate that signed the server's"
+        from recipes.client.tls import why_refused
+
         if isinstance(error, ssl.SSLError):
-            return f"{error}; if the server speaks no TLS, write http://"
+            return why_refused(error, "--cacert")
     return error.strerror or str(error)
 
 
@@ -241,9 +241,9 @@ class Connection:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.secure:
             if tls is None:
-                import ssl
+                from recipes.client.tls import Tls
 
-                tls = ssl.create_default_context()
+                tls = Tls().context()
                 tls.set_alpn_protocols(["h2"])
             try:
                 self.socket = tls.wrap_socket(
@@ -252,7 +252,6 @@ class Connection:
             except BaseException:
                 self.socket.close()
                 raise
-        self.socket.settimeout(None)
         self.target = target
         self.machine = ClientConnection(
             target.authority,
@@ -262,6 +261,21 @@ class Connection:
             clock=time.monotonic,
             completion_type=_Unary,
         )
+        if target.secure:
+            try:
+                self._await_acceptance()
+            except BaseException:
+                self.socket.close()
+                raise
+        self.socket.settimeout(None)
+
+    def _await_acceptance(self) -> None:
+        """Wait for the server's first bytes: in TLS 1.3 it judges the client's certificate after the handshake."""
+        self.flush()
+        data = self.socket.recv(READ_BYTES)
+        if not data:
+            raise OSError("it hung up after the TLS handshake; if it refuses --cert, its log says why")
+        self.machine.receive(data)
 
     @property
     def usable(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvserver.security.issuing import Authority, Issued
 
@@ -86,3 +88,33 @@ class TestAuthority:
         if client is not None:
             context.load_cert_chain(client.cert, client.key)
         return context
+
+
+def bare_certificate(
+    path: Path, name: str, authority: Pair | None = None, *, days: tuple[float, float] = (-1, 365)
+) -> Pair:
+    """Issue a certificate for 127.0.0.1 as short scripts do: without key usage and key identifiers.
+
+    Args:
+        path: of the certificate; its key is put beside it.
+        name: its common name.
+        authority: who signs it; it is an authority itself when None.
+        days: from when until when it is valid, counted from now.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    issuer = x509.load_pem_x509_certificate(authority.cert.read_bytes()).subject if authority else subject
+    signer = serialization.load_pem_private_key(authority.key.read_bytes(), None) if authority else key
+    assert isinstance(signer, ec.EllipticCurvePrivateKey)
+    begin, end = (datetime.now(UTC) + timedelta(days=one) for one in days)
+    certificate = (
+        x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begin, end)
+        .add_extension(x509.BasicConstraints(ca=authority is None, path_length=None), critical=True)
+        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False)
+        .sign(signer, hashes.SHA256())
+    )
+    pem = serialization.Encoding.PEM
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    pair = Pair(path, path.with_suffix(".key"))
+    Issued(certificate.public_bytes(pem), secret).write(pair.cert, pair.key)
+    return pair

@@ -11,6 +11,8 @@ from recipes.client.endpoints import Endpoint, parse_endpoints
         ("127.0.0.1:2379", [Endpoint("127.0.0.1", 2379)]),
         ("a:1,b:2", [Endpoint("a", 1), Endpoint("b", 2)]),
         (" a:1 , b:2 ,", [Endpoint("a", 1), Endpoint("b", 2)]),
+        ("a:1 b:2\n", [Endpoint("a", 1), Endpoint("b", 2)]),
+        ("0:1,1a:2", [Endpoint("0", 1), Endpoint("1a", 2)]),
         ("http://a:1/", [Endpoint("a", 1)]),
         ("https://a:1", [Endpoint("a", 1, tls=True)]),
         ("a", [Endpoint("a", 2379)]),
@@ -25,4 +27,10 @@ def test_addresses_as_people_write_them(text: str | list[str], expected: list[En
 @pytest.mark.parametrize("text", ["", ",", "a:b", "a:70000", "ftp://a:1", "http://a:1/path", "http://u@a:1", "http://"])
 def test_a_bad_address_is_named_in_the_error(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
+        parse_endpoints(text)
+
+
+@pytest.mark.parametrize("text", ["39769", "http://39769/", "a:1,39769", "a: 39769", "2379:39769"])
+def test_a_number_is_no_host(text: str) -> None:
+    with pytest.raises(ValueError, match=r'has a number for a host.*"127\.0\.0\.1:39769"'):
         parse_endpoints(text)

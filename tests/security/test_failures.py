@@ -1,0 +1,165 @@
+"""What keeps a client from a server is called by its name, in kvctl, in programs and in the node's log."""
+
+from __future__ import annotations
+
+import getpass
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvserver.errors import Code
+from recipes import Client, Tls, UnavailableError
+from recipes.ctl import settings, transport
+from tests.security.secured import kvctl, node
+from tests.support.certificates import Pair, bare_certificate
+from tests.support.processes import refusing_port
+
+SAME_NAME = "has the same name (subject) as its authority"
+
+
+@pytest.fixture
+def ca(tmp_path: Path) -> Pair:
+    return bare_certificate(tmp_path / "ca.crt", "ca")
+
+
+@pytest.fixture
+def shown(tmp_path: Path, ca: Pair) -> Pair:
+    return bare_certificate(tmp_path / "node.crt", "node", ca)
+
+
+@pytest.fixture
+def encrypted(tmp_path: Path, shown: Pair) -> Pair:
+    key = tmp_path / "encrypted.key"
+    command = ["openssl", "ec", "-in", str(shown.key), "-aes256", "-passout", "pass:secret", "-out", str(key)]
+    subprocess.run(command, check=True, capture_output=True)
+    return Pair(shown.cert, key)
+
+
+@pytest.fixture(autouse=True)
+def kvctl_tries_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def give_up(self: transport.Client, deadline: float | None = None) -> None:
+        raise transport.CallError(Code.DEADLINE_EXCEEDED, transport.DEADLINE_TEXT)
+
+    monkeypatch.setattr(transport.Client, "pause", give_up)
+
+
+async def refusals(url: str, tls: Tls) -> tuple[str, str]:
+    """Return what kvctl and a program are told."""
+    files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
+    code, _, said = await kvctl(url, "put", "k", "v", *(f"--{flag}={path}" for flag, path in files.items() if path))
+    assert code == 1
+    async with Client(url, tls=tls, timeout=1) as kv:
+        with pytest.raises(UnavailableError) as raised:
+            await kv.get("k")
+    return said, str(raised.value)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("days", "host", "is_trusted", "text"),
+    [
+        ((-2, -1), "127.0.0.1", True, "certificate has expired; renew it"),
+        ((1, 99), "127.0.0.1", True, "not yet valid; compare the clocks"),
+        ((-1, 99), "localhost", True, "not valid for 'localhost'; use a name that it is for"),
+        ((-1, 99), "127.0.0.1", False, "names the file with the certificate that signed"),
+    ],
+)
+async def test_what_is_wrong_with_the_certificate_of_a_server(
+    tmp_path: Path, ca: Pair, days: tuple[int, int], host: str, is_trusted: bool, text: str
+) -> None:
+    async with node(tmp_path, bare_certificate(tmp_path / "node.crt", "node", ca, days=days)) as server:
+        for said in await refusals(server.client_url.replace("127.0.0.1", host), Tls(ca.cert if is_trusted else None)):
+            assert text in said
+            assert ("--cacert" in said) != is_trusted
+            assert "running there" not in said
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("name", "days", "told", "logged"),
+    [
+        ("ca", (-1, 99), SAME_NAME, SAME_NAME),
+        ("job", (-2, -1), "this side's certificate has expired", "certificate has expired"),
+        ("", (-1, 99), "wants a certificate", "no certificate was shown"),
+    ],
+)
+async def test_what_is_wrong_with_the_certificate_of_a_client(
+    tmp_path: Path,
+    ca: Pair,
+    shown: Pair,
+    caplog: pytest.LogCaptureFixture,
+    name: str,
+    days: tuple[int, int],
+    told: str,
+    logged: str,
+) -> None:
+    tls = Tls(ca.cert)
+    if name:
+        pair = bare_certificate(tmp_path / "client.crt", name, ca, days=days)
+        tls = Tls(ca.cert, pair.cert, pair.key)
+    async with node(tmp_path, shown, trusted_ca_file=str(ca.cert)) as server:
+        for said in await refusals(server.client_url, tls):
+            assert told in said
+    assert any(logged in str(vars(record)) for record in caplog.records if record.name.startswith("kvserver.web"))
+
+
+@pytest.mark.asyncio
+async def test_an_authority_in_the_store_of_the_system_counts_in_every_python(
+    tmp_path: Path, ca: Pair, shown: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    default = ssl.create_default_context
+
+    def as_since_3_13(*arguments: Any, **named: Any) -> ssl.SSLContext:
+        context = default(*arguments, **named)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", as_since_3_13)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca.cert))
+    async with node(tmp_path, shown) as server, Client(server.client_url) as kv:
+        await kv.put("k", "v")
+        assert await kvctl(server.client_url, "get", "k") == (0, "k\nv\n", "")
+
+
+@pytest.mark.asyncio
+async def test_spaces_between_endpoints_are_no_failure(tmp_path: Path, ca: Pair, shown: Pair) -> None:
+    async with node(tmp_path, shown) as server:
+        url = server.client_url
+        code, out, _ = await kvctl(f"{url} , {url} {url}", "endpoint", "status", f"--cacert={ca.cert}")
+    assert (code, [line.partition(",")[0] for line in out.splitlines()]) == (0, [url] * 3)
+
+
+@pytest.mark.parametrize(
+    ("command", "cert", "key"), [(["get", "k"], "--cert", "--key"), (["console"], "--cert-file", "--key-file")]
+)
+def test_nobody_is_asked_for_a_passphrase_without_a_terminal(
+    encrypted: Pair, command: list[str], cert: str, key: str
+) -> None:
+    flags = [f"--endpoints=127.0.0.1:{refusing_port()}", f"{cert}={encrypted.cert}", f"{key}={encrypted.key}"]
+    done = subprocess.run(
+        [sys.executable, "-m", "recipes.ctl", *command, *flags],
+        input="",
+        capture_output=True,
+        text=True,
+        start_new_session=True,
+        check=False,
+    )
+    assert done.stderr.startswith(f"Error: {key}={encrypted.key}: the key is encrypted")
+
+
+@pytest.mark.asyncio
+async def test_a_passphrase_is_asked_for_on_a_terminal(
+    tmp_path: Path, ca: Pair, shown: Pair, encrypted: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    typed = iter(("wrong", "secret"))
+    monkeypatch.setattr(settings, "_has_terminal", lambda: True)
+    monkeypatch.setattr(getpass, "getpass", lambda prompt: next(typed))
+    put = ("put", "k", "v", f"--cacert={ca.cert}", f"--cert={encrypted.cert}")
+    async with node(tmp_path, shown, trusted_ca_file=str(ca.cert)) as server:
+        assert "not its passphrase" in (await kvctl(server.client_url, *put, f"--key={encrypted.key}"))[2]
+        assert await kvctl(server.client_url, *put, f"--key={encrypted.key}") == (0, "OK\n", "")
+        assert "key does not match" in (await kvctl(server.client_url, *put, f"--key={ca.key}"))[2]
