@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack
@@ -20,6 +19,7 @@ import pytest_asyncio
 
 from recipes import Client
 from recipes.testing import EmbeddedNode
+from tests.released.checkout import FIRST, checkout
 from tests.support.etcd import ETCDCTL, GenuineEtcd, newest
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
@@ -136,17 +136,7 @@ def etcdctl() -> str:
     return ETCDCTL
 
 
-LAST_RELEASE = "7c9e6f3"
-"""The commit whose programs share clusters with this one's."""
-
-
 @pytest.fixture(scope="session")
-def released_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the code of the last release, to run programs on."""
-    root = Path(__file__).parents[2]
-    archive = subprocess.run(["git", "archive", LAST_RELEASE, "kvserver", "recipes"], cwd=root, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"the history with commit {LAST_RELEASE} is not here")
-    folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return folder
+def released_code() -> Path:
+    """A folder with the code of the first release, to run programs on."""
+    return checkout(FIRST)

@@ -19,6 +19,11 @@ ROOT = Path(__file__).resolve().parents[2]
 FIRST = "7c9e6f3"
 """The commit of 0.1.0."""
 
+SECOND = "0abf4b2"
+"""The commit of 0.2.0."""
+
+RELEASES = (FIRST, SECOND)
+
 
 @cache
 def checkout(commit: str, *packages: str) -> Path:

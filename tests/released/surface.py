@@ -11,6 +11,8 @@ import re
 from importlib import import_module
 from pathlib import Path
 
+from kvserver import __version__
+
 PACKAGES = (
     "recipes",
     "recipes.sync",
@@ -22,7 +24,8 @@ PACKAGES = (
     "kvserver.development",
 )
 
-RELEASED = Path(__file__).with_name("surface.json")
+RELEASED = sorted(Path(__file__).parent.glob("surface*.json"))
+"""The list of each release; that of the first has no version in its name."""
 
 Parameter = list[str]
 """Name, kind, and the default as text; no third item when there is none."""
@@ -82,4 +85,5 @@ def written(found: Surface) -> str:
 
 
 if __name__ == "__main__":
-    RELEASED.write_text(written(surface()))
+    with Path(__file__).with_name(f"surface-{__version__}.json").open("x") as file:
+        file.write(written(surface()))

@@ -1,4 +1,4 @@
-"""The examples of the first release run unchanged on this one, and print what they promised."""
+"""The examples of earlier releases run unchanged on this one, and print what they promised."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import FIRST, ROOT, checkout
+from tests.released.checkout import FIRST, ROOT, SECOND, checkout
 
 __all__ = ["kv_node"]
 
@@ -46,10 +46,10 @@ PROGRAMS = (
 )
 
 
-def run(name: str, node: EmbeddedNode) -> str:
-    """Run an example of the first release with the library of this tree; return what it prints."""
+def run(name: str, node: EmbeddedNode, release: str = FIRST) -> str:
+    """Run an example of a release with the library of this tree; return what it prints."""
     command = [sys.executable, "-P", "-m", f"examples.{name}", "--endpoints", node.endpoint]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(checkout(FIRST, "examples")), str(ROOT)))}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(checkout(release, "examples")), str(ROOT)))}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -64,6 +64,11 @@ def promised(program: Path) -> str:
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
     assert run(name, kv_node) == promised(checkout(FIRST, "examples") / f"examples/{name}.py")
+
+
+@pytest.mark.parametrize("name", ["multilock", "pubsub", "queue", "ratelimiter"])
+def test_what_the_second_release_added_or_rewrote_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
+    assert run(name, kv_node, SECOND) == promised(checkout(SECOND, "examples") / f"examples/{name}.py")
 
 
 def test_a_queue_does_the_same_but_for_the_second_try_which_waits(kv_node: EmbeddedNode) -> None:

@@ -7,9 +7,9 @@ from importlib import import_module
 
 import pytest
 
-from tests.released.surface import RELEASED, Parameter, parameters
+from tests.released.surface import RELEASED, Parameter, Surface, parameters
 
-PROMISED: dict[str, dict[str, list[Parameter]]] = json.loads(RELEASED.read_text())
+PROMISED: dict[str, Surface] = {path.stem: json.loads(path.read_text()) for path in RELEASED}
 
 CORRECTED = {"max_concurrent_streams"}
 """Defaults that were wrong: with 1,000 streams a connection, the 1,001st call of a client waited for ever."""
@@ -41,10 +41,10 @@ def broken(before: list[Parameter], after: list[Parameter]) -> list[str]:
     return faults
 
 
-@pytest.mark.parametrize("module", PROMISED)
-def test_what_was_released_can_be_called_as_before(module: str) -> None:
+@pytest.mark.parametrize(("release", "module"), [(name, module) for name in PROMISED for module in PROMISED[name]])
+def test_what_was_released_can_be_called_as_before(release: str, module: str) -> None:
     faults = {}
-    for path, before in PROMISED[module].items():
+    for path, before in PROMISED[release][module].items():
         value: object = import_module(module)
         try:
             for name in path.split("."):

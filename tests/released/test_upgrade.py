@@ -1,4 +1,4 @@
-"""A cluster of the release before moves to this one member by member, and back, while it serves."""
+"""A cluster of an earlier release moves to this one member by member, and back, while it serves."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from recipes.errors import ClientError
 from recipes.sync import Client
-from tests.released.checkout import FIRST, server
+from tests.released.checkout import FIRST, SECOND, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.writing import writing
 
@@ -64,6 +64,20 @@ def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_mov
         third.program = old
         third.start(wait=False)
         until(lambda: "agreed on 3.7.0" in third.log_tail(), "no refusal")
+
+
+def test_members_of_the_second_release_move_to_this_one_and_all_the_way_back() -> None:
+    old = server(SECOND)
+    with ClusterProcesses(old, args=["--snapshot-count=50"]) as cluster:
+        with writing(cluster.endpoints) as acknowledged:
+            for program in (OURS, old):
+                for member in cluster.members.values():
+                    run_with(member, program)
+                    enough = len(acknowledged) + 20
+                    until(lambda enough=enough: len(acknowledged) > enough, "no writes")
+        for member in cluster.members.values():
+            with Client(member.endpoint) as kv:
+                assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
 def test_a_cluster_gets_users_once_its_last_member_has_moved_and_the_older_release_never_serves_them() -> None:
