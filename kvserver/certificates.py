@@ -32,7 +32,11 @@ def parser() -> argparse.ArgumentParser:
         step = steps.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
         step.add_argument("directory", type=Path, metavar="DIR", help="where all of it is kept")
         if issues:
-            step.add_argument("--days", type=_days, help="how long it is valid (397; the authorities 3650)")
+            step.add_argument(
+                "--days",
+                type=_days,
+                help="how long it is valid (397; members 367 to 397, so that they end apart; the authorities 3650)",
+            )
         return step
 
     add("init", "make the two authorities")
@@ -77,15 +81,15 @@ def _run(options: argparse.Namespace) -> str:
             f"  scp {revoked} MACHINE:FOLDER/\n"
             "No restart is needed: who connects from then on is refused.\n"
         )
-    days = options.days or CERTIFICATE_DAYS
     if options.step == "member":
+        days = options.days or directory.days_apart(options.name)
         folder = directory.member(options.name, options.hosts, days)
         return (
             f"{folder} is for the machine of {options.name} alone. Copy it there, and start the node with\n"
             f"  --cert-dir={folder.name} and URLs that begin with https://\n"
             f"To renew it within {days} days, repeat the command without hosts, and copy it again.\n"
         )
-    folder = directory.client(options.name, days, names_user=not options.no_user)
+    folder = directory.client(options.name, options.days or CERTIFICATE_DAYS, names_user=not options.no_user)
     exports = [f"export {name}={shlex.quote(path)}\n" for name, path in client_environment(folder).items()]
     return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{''.join(exports)}"
 

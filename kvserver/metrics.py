@@ -149,6 +149,7 @@ kvserver_http_requests_total counter HTTP requests read, gateway and pages.
 kvserver_loop_stall_seconds histogram Delays of the event loop beyond its schedule.
 kvserver_gc_pause_seconds histogram Pauses of the cyclic garbage collector.
 kvserver_wal_batch_entries histogram Entries written with one fsync.
+kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
 kvserver_backup_last_success_timestamp_seconds gauge When the last good backup was begun; 0 if there is none.
 kvserver_backup_size_bytes gauge Size of the last good backup.
 kvserver_backup_duration_seconds gauge How long the last good backup took.

@@ -24,6 +24,7 @@ from kvserver.api.signed_tokens import SignedTokens
 from kvserver.api.timing import CallTimes
 from kvserver.config import STREAMS_UNLIMITED, Config
 from kvserver.errors import MemberRemovedError, StartupError
+from kvserver.flags import address_of
 from kvserver.metrics import Metrics
 from kvserver.node.corruption import CorruptionChecks
 from kvserver.node.service import NodeService
@@ -35,6 +36,7 @@ from kvserver.node.start.founding import ClusterView, encode_members, is_expecte
 from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.security.credentials import Credentials
+from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.storage import FileSystem, OsFileSystem
 from kvserver.web import WebServer
 from kvserver.wire.limits import WireLimits
@@ -74,6 +76,7 @@ class Server:
         self._web: WebServer | None = None
         self._checking: asyncio.Task[None] | None = None
         self._backing_up: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
         self._closed: asyncio.Future[None] | None = None
         self._service: NodeService | None = None
 
@@ -88,7 +91,11 @@ class Server:
         self._closed = asyncio.get_running_loop().create_future()
         try:
             signed_tokens = SignedTokens.configured(self.config.auth_token)
-            config = await self._take_place()
+            credentials = Credentials(self.config.peer_tls, connects=True)
+            expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
+            await expiries.look()  # first: with an expired certificate a member never finds the others
+            self._watching = asyncio.create_task(expiries.run())
+            config = await self._take_place(credentials)
             network = self._network
             assert network is not None
             assembly = self._assembly
@@ -134,6 +141,7 @@ class Server:
             self._runner = runner
             metrics.add_source(node_samples(engine, monitor, config.quota_bytes))
             metrics.add_source(network.samples)
+            metrics.add_source(expiries.samples)
             machine = engine.machine
             network.start(
                 Identity(service.cluster_id, service.member_id, config.initial_advertise_peer_urls),
@@ -175,7 +183,7 @@ class Server:
             raise
         log.info("ready to serve client requests")
 
-    async def _take_place(self) -> Config:
+    async def _take_place(self, credentials: Credentials) -> Config:
         """Find out who this member is, take its peer ports and open its data directory.
 
         The others are asked before anything listens here, or members that begin together would wait for each other.
@@ -184,7 +192,6 @@ class Server:
             The configuration with the real peer ports.
         """
         config = self.config
-        credentials = Credentials(config.peer_tls, connects=True)
         view = await self._ask_others(config, credentials)
         self._network = network = Network(
             config.peer_listen_urls,
@@ -212,8 +219,8 @@ class Server:
 
     async def stop(self) -> None:
         """Stop serving, end what runs, close the log; safe to call twice."""
-        tasks = [task for task in (self._checking, self._backing_up) if task is not None]
-        self._checking = self._backing_up = None
+        tasks = [task for task in (self._checking, self._backing_up, self._watching) if task is not None]
+        self._checking = self._backing_up = self._watching = None
         web, self._web = self._web, None
         network, self._network = self._network, None
         runner, self._runner = self._runner, None
@@ -299,6 +306,17 @@ async def _report_waiting(config: Config) -> None:
             "no leader yet: a majority of the members has to run, and to reach this one where it is advertised",
             extra={"advertised": config.initial_advertise_peer_urls, "listening": config.listen_peer_urls},
         )
+
+
+def _encrypted_sides(config: Config, peers: Credentials) -> list[Credentials]:
+    """Return the credentials that are in use: files may be named for ports that are plain."""
+    sides = []
+    for_clients = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
+    if any(address_of(url).secure for url in for_clients):
+        sides.append(Credentials(config.client_tls))
+    if any(address_of(url).secure for url in (*config.listen_peer_urls, *config.initial_advertise_peer_urls)):
+        sides.append(peers)
+    return sides
 
 
 def _wire_limits(config: Config) -> WireLimits:

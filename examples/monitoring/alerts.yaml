@@ -117,3 +117,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has had no good backup for a day."
+
+      - alert: KvserverCertificateEndsSoon
+        expr: floor(kvserver_certificate_days_left{job=~"kvserver.*"}) < 30
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate in --{{ $labels.flag }} of {{ $labels.instance }} has {{ $value }} days left."
+
+      - alert: KvserverCertificateEnds
+        expr: floor(kvserver_certificate_days_left{job=~"kvserver.*"}) < 7
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate in --{{ $labels.flag }} of {{ $labels.instance }} has {{ $value }} days left."

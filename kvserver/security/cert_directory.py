@@ -15,18 +15,24 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from cryptography import x509
 
 from kvserver.errors import StartupError
+from kvserver.security.expiry import first_expiry
 from kvserver.security.issuing import Authority, Issued, replace_file
 from kvserver.security.settings import CLIENTS_REVOKED, MEMBER_FILES, MEMBERS_REVOKED
 
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
 """The longest that browsers accept of a server."""
+
+APART_DAYS = 7
+MEMBER_DAYS = range(CERTIFICATE_DAYS, 366, -1)
+"""Members' certificates end a week apart, so that a forgotten renewal costs one member first. Each outlasts a year."""
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 """In each member's certificate, so that programs on its machine reach it there."""
@@ -75,6 +81,13 @@ class CertDirectory:
         hosts = list(dict.fromkeys((*map(_host, named), *LOCAL_HOSTS)))
         issued = self._authority(self.members_ca).issue(name, hosts, is_server=True, days=days)
         return self._write(folder, issued, certificate, folder / MEMBER_FILES["key_file"])
+
+    def days_apart(self, name: str) -> int:
+        """Return for how many days to issue a member's certificate, so that it does not end with another member's."""
+        paths = (self.path / "members").glob(f"*/{_CERTIFICATES['members']}")
+        expiries = (first_expiry(path.read_bytes()) for path in paths if path.parent.name != name)
+        taken = [round(expiry.days_left(time.time())) for expiry in expiries if expiry is not None]
+        return max(MEMBER_DAYS, key=lambda days: min([APART_DAYS, *(abs(days - other) for other in taken)]))
 
     def client(self, name: str, days: int = CERTIFICATE_DAYS, *, names_user: bool = True) -> Path:
         """Issue the certificate of a client; return its folder.

@@ -17,7 +17,7 @@ import logging
 import os
 import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from socket import socket
@@ -42,11 +42,21 @@ class CertificateRefusedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
+class CertificateFile:
+    """A file of certificates as it was read: the flag that names it, without dashes, its path and its content."""
+
+    flag: str
+    path: str
+    pem: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class _Loaded:
     """What the files held when they were read."""
 
     server: ssl.SSLContext | None
     client: ssl.SSLContext | None
+    certificates: tuple[CertificateFile, ...]
 
 
 class Credentials:
@@ -139,6 +149,10 @@ class Credentials:
 
     # -- files ----------------------------------------------------------------------------------------------------
 
+    def certificate_files(self) -> tuple[CertificateFile, ...]:
+        """Return the files of certificates and authorities that the next connection would be made with."""
+        return self._current().certificates
+
     def _stamp_of_files(self) -> _Stamp:
         return tuple(_stamp(name) for name in self.settings.files if name != self.settings.crl_file)
 
@@ -174,7 +188,16 @@ class Credentials:
     def _load(self) -> _Loaded:
         server = self._server_context() if self.settings.cert_file else None
         client = self._client_context() if self._connects and self.settings.files else None
-        return _Loaded(server, client)
+        settings = self.settings
+        paths = {
+            "cert-file": settings.cert_file,
+            "trusted-ca-file": settings.trusted_ca_file,
+            "client-cert-file": settings.client_cert_file if client else "",
+        }
+        files = (
+            CertificateFile(settings.flags + flag, path, self._read(flag, path)) for flag, path in paths.items() if path
+        )
+        return _Loaded(server, client, tuple(files))
 
     def _server_context(self) -> ssl.SSLContext:
         settings = self.settings

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from kvserver.security.expiry import URGENT_DAYS, in_words
 from recipes.client.maintenance import MemberStatus
 from recipes.console.monitor import Reading, Trouble
 from recipes.console.wording import length, many, size
@@ -47,7 +48,13 @@ class Concern:
 
 def concerns(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> list[Concern]:
     """Return what needs attention, the worst first."""
-    found = [*_members(readings), *_alarms(readings, alarms), *_data(readings), *_pace(readings)]
+    found = [
+        *_members(readings),
+        *_alarms(readings, alarms),
+        *_data(readings),
+        *_pace(readings),
+        *_certificates(readings),
+    ]
     return worst_first(found)
 
 
@@ -155,3 +162,15 @@ def _pace(readings: Sequence[Reading]) -> Iterator[Concern]:
         if reading.answer_seconds > SLOW_SECONDS:
             advice = "Its machine or the way there is overloaded."
             yield Concern("warn", f"{_name(reading)} takes {length(reading.answer_seconds)} to answer", advice)
+
+
+def _certificates(readings: Sequence[Reading]) -> Iterator[Concern]:
+    for reading in readings:
+        if reading.certificates:
+            days = min(reading.certificates.values())
+            flags = " and ".join(f"--{flag}" for flag in reading.certificates)
+            yield Concern(
+                "bad" if days < URGENT_DAYS else "warn",
+                f"A certificate of {_name(reading)} {in_words(days)}",
+                f"No new connection can be made with an expired one. Renew what is in {flags}.",
+            )

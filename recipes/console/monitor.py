@@ -11,17 +11,19 @@ import logging
 import re
 import time
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import orjson
 from tornado.httpclient import AsyncHTTPClient, HTTPError
 
+from recipes.client.certificates import ending_soon
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.cluster import Member
 from recipes.client.endpoints import parse_endpoints
 from recipes.client.maintenance import MemberStatus
+from recipes.client.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.timeline import Timeline
 from recipes.errors import ClientError, DeadlineExceededError, RecipeError, UnavailableError
@@ -34,6 +36,9 @@ ANSWER_SECONDS_MAX = 1.5
 
 MEMBERS_SECONDS = 10.0
 """How often the list of members is read."""
+
+CERTIFICATES_SECONDS = 60.0
+"""How often a member is asked about its certificates."""
 
 SMALL_BYTES = 4_000_000
 """Some 25,000 keys, which genuine etcd counts in 10 ms."""
@@ -72,6 +77,7 @@ class Reading:
         problem: Why there is no answer.
         url: Where it was asked.
         kvserver: The release of kvserver that it runs, "" for genuine etcd and where it does not say.
+        certificates: Days left of its certificates that end soon, by the flags that name them.
     """
 
     member: Member
@@ -80,6 +86,7 @@ class Reading:
     problem: str
     url: str
     kvserver: str = ""
+    certificates: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +124,7 @@ class Monitor:
         self._listed_at = -MEMBERS_SECONDS
         self._urls: dict[int, str] = {}
         self._releases: dict[tuple[str, str], str] = {}
+        self._endings: dict[str, tuple[float, Mapping[str, float]]] = {}
         self._task: asyncio.Task[None] | None = None
         self.readings: Sequence[Reading] = ()
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
@@ -260,9 +268,21 @@ class Monitor:
                 if not member.id:  # the list of members has not been read yet
                     member = replace(member, id=status.member_id)
                 self._urls[member.id] = url
-                return Reading(member, status, seconds, "", url, await self._release(url, status.version))
+                release = await self._release(url, status.version)
+                return Reading(member, status, seconds, "", url, release, await self._certificates(url))
         self._urls.pop(member.id, None)
         return Reading(member, None, 0.0, problem or "no answer", places[0] if places else "")
+
+    async def _certificates(self, url: str) -> Mapping[str, float]:
+        """Return the days left of the certificates at an address that end soon."""
+        tls = self._connection.http_tls
+        if tls is None and self._connection.tls is not None:
+            return {}  # each gRPC connection changes that context, so no thread may use it
+        if url not in self._endings or now() - self._endings[url][0] >= CERTIFICATES_SECONDS:
+            (endpoint,) = parse_endpoints(url)
+            endpoint = replace(endpoint, tls=endpoint.tls or tls is not None)
+            self._endings[url] = now(), await asyncio.to_thread(ending_soon, endpoint, tls, ANSWER_SECONDS_MAX)
+        return self._endings[url][1]
 
     async def _release(self, url: str, version: str) -> str:
         """Return the release of kvserver at an address; asked once for each version of etcd that it shows."""
@@ -273,8 +293,8 @@ class Monitor:
 
     async def _ask_release(self, url: str) -> str:
         (endpoint,) = parse_endpoints(url)
-        tls = self._connection.http_tls or self._connection.tls
-        address = f"{'https' if tls is not None or endpoint.tls else 'http'}://{endpoint}/version"
+        tls = self._connection.http_tls or self._connection.tls or (Tls().context() if endpoint.tls else None)
+        address = f"{'https' if tls is not None else 'http'}://{endpoint}/version"
         try:
             answer = await AsyncHTTPClient().fetch(address, ssl_options=tls, request_timeout=ANSWER_SECONDS_MAX)
             return str(orjson.loads(answer.body).get("kvserver", ""))

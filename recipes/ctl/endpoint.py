@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 
@@ -11,7 +12,7 @@ from recipes.ctl.exits import EXIT_ERROR, CommandError
 from recipes.ctl.invocation import Invocation
 from recipes.ctl.printers.base import Health
 from recipes.ctl.settings import endpoints_of, make_client
-from recipes.ctl.transport import CallError, Client
+from recipes.ctl.transport import CallError, Client, Target
 
 
 def cluster_endpoints(invocation: Invocation) -> list[str]:
@@ -79,7 +80,7 @@ def _health(invocation: Invocation, client: Client) -> Health:
 
 
 def status(invocation: Invocation) -> None:
-    """Print each endpoint's status."""
+    """Print each endpoint's status, and warn of certificates that end soon."""
     client = invocation.client()
     answers = []
     failed = False
@@ -96,8 +97,32 @@ def status(invocation: Invocation) -> None:
         finally:
             one.close()
     invocation.printer().endpoint_status(answers)
+    _warn_of_certificates(invocation, [endpoint for endpoint, _ in answers])
     if failed:
         raise CommandError(EXIT_ERROR, None)
+
+
+def _warn_of_certificates(invocation: Invocation, endpoints: Sequence[str]) -> None:
+    """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
+    from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
+    from recipes.client.certificates import ending_soon
+    from recipes.client.endpoints import Endpoint
+
+    flags = invocation.flags
+    tls = invocation.client().tls
+    if tls is not None:
+        tls.set_alpn_protocols(["http/1.1"])  # the calls are made; a second context would ask for a passphrase again
+    for endpoint in endpoints:
+        target = Target(endpoint, tls is not None)
+        if isinstance(target.address, tuple):
+            ending = ending_soon(Endpoint(*target.address, target.secure), tls, flags.seconds("dial-timeout"))
+            for flag, days in ending.items():
+                invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
+    if os.path.isfile(path := flags.text("cert")):
+        with open(path, "rb") as file:
+            expiry = first_expiry(file.read())
+        if expiry is not None and (days := expiry.days_left(time.time())) < WARNING_DAYS:
+            invocation.complain(f"Warning: a certificate in --cert={path} {in_words(days)}")
 
 
 def hash_kv(invocation: Invocation) -> None:

@@ -347,7 +347,7 @@ class Client:
         self._answer_bytes_max = answer_bytes_max
         self.background: Duty | None = None
         self.interrupted = False
-        self._tls = tls
+        self.tls = tls
         self._targets = [Target(endpoint, tls is not None) for endpoint in endpoints]
         self._credentials = credentials
         self._metadata: tuple[tuple[bytes, bytes], ...] = ((b"token", token.encode()),) if token else ()
@@ -367,7 +367,7 @@ class Client:
         """Return a client like this one for one endpoint."""
         client = Client(
             [endpoint],
-            tls=self._tls,
+            tls=self.tls,
             credentials=self._credentials,
             dial_timeout=self._dial_timeout,
             keepalive_seconds=self._keepalive[0],
@@ -551,7 +551,7 @@ class Client:
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
                 try:
-                    self._connection = Connection(target, self._tls, limit, self._answer_bytes_max)
+                    self._connection = Connection(target, self.tls, limit, self._answer_bytes_max)
                     return self._connection
                 except OSError as error:
                     self._next += 1

@@ -147,3 +147,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver}
             exp_annotations: {summary: kvserver has had no good backup for a day.}
+
+  - name: nobody renews a certificate
+    interval: 1m
+    input_series:
+      - series: 'kvserver_certificate_days_left{job="kvserver", instance="a", flag="cert-file"}'
+        values: "30.5x60 29.5x60 6.5x60"
+    alert_rule_test:
+      - {alertname: KvserverCertificateEndsSoon, eval_time: 1h, exp_alerts: []}
+      - alertname: KvserverCertificateEndsSoon
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver, instance: a, flag: cert-file}
+            exp_annotations: {summary: A certificate in --cert-file of a has 29 days left.}
+      - {alertname: KvserverCertificateEnds, eval_time: 2h, exp_alerts: []}
+      - alertname: KvserverCertificateEnds
+        eval_time: 3h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvserver, instance: a, flag: cert-file}
+            exp_annotations: {summary: A certificate in --cert-file of a has 6 days left.}

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.certificates import TestAuthority
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import etcdctl
 
@@ -41,7 +42,11 @@ SAMPLE = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$")
 def labels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
     """The names of a member's samples, and the labels of each."""
     backups = tmp_path_factory.mktemp("backups")
-    with ClusterProcesses(args=["--metrics=extensive", f"--backup-dir={backups}"]) as cluster:
+    encrypted = [
+        "--listen-metrics-urls=https://127.0.0.1:0",
+        *TestAuthority(tmp_path_factory.mktemp("tls")).server().flags(),
+    ]
+    with ClusterProcesses(args=["--metrics=extensive", f"--backup-dir={backups}", *encrypted]) as cluster:
         member = cluster["m1"]
         assert etcdctl(member.endpoint, "put", "k", "v").exit_code == 0
         with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=10) as answer:

@@ -49,12 +49,12 @@ class TestAuthority:
         self.file = directory / f"{name}.pem"
         self._issued.write(self.file, directory / f"{name}-key.pem")
 
-    def server(self, name: str = "server", *hosts: str, days: int = 30) -> Pair:
+    def server(self, name: str = "server", *hosts: str, days: int = 90) -> Pair:
         """Issue a certificate for a server, for this machine unless hosts are given."""
         hosts = hosts or ("127.0.0.1", "::1", "localhost")
         return self.write(name, self.authority.issue(name, hosts, is_server=True, days=days))
 
-    def client(self, name: str = "client", *hosts: str, days: int = 30) -> Pair:
+    def client(self, name: str = "client", *hosts: str, days: int = 90) -> Pair:
         """Issue a certificate for a client."""
         return self.write(name, self.authority.issue(name, hosts, is_server=False, days=days))
 
