@@ -44,6 +44,9 @@ test-kubernetes: $(VENV)/.dev ## run the storage layer of Kubernetes on the node
 	$(BIN)/python -m tests.foreign.build kubernetes
 	$(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
 
+test-guides: $(VENV)/.dev ## type every command of the guides on containers with systemd; needs root
+	GUIDES_ALL=1 $(BIN)/python -m pytest -q tests/docs/guides
+
 lint: $(VENV)/.dev ## style, types, dependency rules
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -54,7 +57,7 @@ docs: $(VENV)/.dev ## build the documentation into docs/_build/html
 	$(BIN)/sphinx-build -n -W --keep-going -q -b html docs docs/_build/html
 	@echo 'Open docs/_build/html/index.html'
 
-pages: $(VENV)/.dev ## write anew what the pages take from other files: code and pictures (needs Go)
+pages: $(VENV)/.dev ## renew what pages take from the code: reference, examples, pictures (a changed one needs Go)
 	$(BIN)/python -m tests.docs.pages
 
 bench: $(VENV)/.dev ## compare with genuine etcd on this machine; takes 25 minutes
@@ -72,4 +75,4 @@ proto: $(VENV)/.dev ## regenerate kvserver/proto from the .proto files
 faces: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 	$(BIN)/python -m recipes.sync.generator
 
-.PHONY: venv demo test test-minimum test-kubernetes lint docs pages bench sim proto faces
+.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench sim proto faces

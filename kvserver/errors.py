@@ -10,6 +10,11 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import ClassVar
 
+TROUBLESHOOTING = "docs/troubleshooting.md"
+"""The page that explains each message. It is named beside a message, never in a text that clients compare."""
+
+SEE_TROUBLESHOOTING = f"For what to do, search kvserver's {TROUBLESHOOTING} for this message."
+
 
 class Code(IntEnum):
     """gRPC status codes."""

@@ -10,7 +10,7 @@ as everywhere in Python, not part of this tree.
 
 from __future__ import annotations
 
-from kvserver.errors import Code, ProtocolError
+from kvserver.errors import SEE_TROUBLESHOOTING, Code, ProtocolError
 
 COMPACTED_TEXT = "etcdserver: mvcc: required revision has been compacted"
 """The server's text for a read or a watch below the compacted revision."""
@@ -41,6 +41,7 @@ class ClientError(RecipeError):
             self.code = code
         self.message = message
         super().__init__(message)
+        self.add_note(SEE_TROUBLESHOOTING)  # tracebacks show it; the text stays as programs know it
 
     def __str__(self) -> str:
         name = self.code.name if isinstance(self.code, Code) else str(self.code)

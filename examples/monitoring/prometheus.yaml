@@ -7,5 +7,10 @@ rule_files:
 
 scrape_configs:
   - job_name: kvserver   # the alerts take every job whose name begins so as one cluster
+    scheme: https        # without TLS, delete this line and tls_config
+    tls_config:          # the folder of: kvserver cert client certs prometheus --no-user
+      ca_file: prometheus/members-ca.crt
+      cert_file: prometheus/client.crt
+      key_file: prometheus/client.key
     static_configs:
       - targets: ["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]

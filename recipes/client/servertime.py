@@ -16,6 +16,7 @@ import time
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from kvserver.errors import TROUBLESHOOTING
 from recipes.client.clock import now
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import tell_after_fork
@@ -132,9 +133,10 @@ class ServersClock:
         else:
             self._ahead = await self._narrowed(endpoint, readings[endpoint])
             logger.warning(
-                "this machine's clock is %.1f s %s the servers' time, which counts for timetables and delays",
+                "this machine's clock is %.1f s %s the servers' time, which counts for timetables and delays; see %s",
                 abs(self._own_ahead - self._ahead),
                 "ahead of" if self._own_ahead > self._ahead else "behind",
+                TROUBLESHOOTING,
             )
         self._ask_at = now() + ASKED_AGAIN_SECONDS
 

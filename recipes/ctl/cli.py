@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
 from recipes.ctl.commands import Command, UnknownCommandError
-from recipes.ctl.exits import EXIT_ERROR, EXIT_SUCCESS, CommandError
+from recipes.ctl.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError
 from recipes.ctl.flags import FlagError
 from recipes.ctl.invocation import Invocation, system_environ, system_streams
 from recipes.ctl.tree import build
@@ -92,6 +92,10 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
             _say(stderr, f"Error: {error.text}\n")
         if invocation.missing_right and stderr.isatty():  # scripts read what etcdctl says, and nothing else
             _say(stderr, f"{invocation.missing_right}\n")
+        elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
+            from kvserver.errors import SEE_TROUBLESHOOTING
+
+            _say(stderr, f"{SEE_TROUBLESHOOTING}\n")
         return error.code
     finally:
         invocation.close()
