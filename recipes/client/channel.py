@@ -6,8 +6,8 @@ on which it is first used; in a forked child it begins anew.
 
 The rule for failures (the *unknown outcome* rule):
 
-- a request that surely did nothing (it never reached a server, or the server refused it for having no leader) is sent
-  again until its deadline;
+- a request that surely did nothing (it never reached a server, or :mod:`recipes._base.remedies` knows what helps) is
+  sent again until its deadline;
 - a request that only reads is sent again after any failure that says "not now", until its deadline;
 - a write that was sent and not answered is never sent again: :class:`~recipes.errors.OutcomeUnknownError`.
 
@@ -26,6 +26,7 @@ from collections.abc import Callable
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError
+from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal, wants_login, wants_other_member
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.backoff import pause_seconds
 from recipes.client.endpoints import Endpoint
@@ -50,38 +51,6 @@ RETRY_SECONDS_MAX = 0.5
 
 HASTE_SECONDS_MIN = 1.0
 """A call that was given less time than this says nothing about its server when the time has passed."""
-
-NO_LEADER_TEXT = "etcdserver: no leader"
-LEARNER_TEXT = "etcdserver: rpc not supported for learner"
-REFUSED_TEXTS = frozenset({NO_LEADER_TEXT, LEARNER_TEXT})
-"""With these a member says that it did nothing, and that another one may."""
-
-INVALID_TOKEN_TEXT = "etcdserver: invalid auth token"
-STALE_TOKEN_TEXTS = frozenset(
-    {INVALID_TOKEN_TEXT, "etcdserver: user name is empty", "etcdserver: revision of auth store is old"}
-)
-"""With these a server says that it did nothing, and wants a fresh token: the token expired, the permissions changed, or
-authentication was switched on while we were connected."""
-
-STRANGER_TEXTS = frozenset({"etcdserver: user name not found", "etcdserver: permission denied"})
-"""Without a token, the name in the client's certificate counts; these are what it may come to."""
-
-AUTH_DISABLED_TEXT = "etcdserver: authentication is not enabled"
-
-_DEFINITE = frozenset(
-    {
-        Code.INVALID_ARGUMENT,
-        Code.NOT_FOUND,
-        Code.ALREADY_EXISTS,
-        Code.PERMISSION_DENIED,
-        Code.RESOURCE_EXHAUSTED,
-        Code.FAILED_PRECONDITION,
-        Code.OUT_OF_RANGE,
-        Code.UNIMPLEMENTED,
-        Code.UNAUTHENTICATED,
-    }
-)
-"""Codes with which a server says that it did not do what was asked."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 
@@ -118,6 +87,7 @@ class Channel:
         "_several",
         "_timeout",
         "_token",
+        "_token_refused",
         "config",
     )
 
@@ -268,16 +238,59 @@ class Channel:
             path: ``/package.Service/Method``.
             timeout: How long to wait for a connection; the channel's default when None.
             local: One member alone can serve it, with a leader or without.
+
+        Raises:
+            ClientError: the servers refuse name or password, or none can be reached.
         """
+        if timeout is None:
+            timeout = self._timeout
+        if self._token_refused:
+            await self._renew_token(await self.connection(timeout))
         connection = self._connection
         if connection is None or connection.closed or asyncio.get_running_loop() is not self._loop:
-            connection = await self.connection(self._timeout if timeout is None else timeout)
+            connection = await self.connection(timeout)
         return connection.stream(path, metadata=self._local_metadata if local else self._metadata)
 
-    def stream_failed(self, stream: ClientStream, error: GrpcError) -> None:
-        """Leave the server of a stream that ended because it cannot serve now: it may have lost its leader."""
-        if error.code == Code.UNAVAILABLE and isinstance(stream.machine, GrpcConnection):
+    def stream_failed(self, stream: ClientStream, error: GrpcError) -> bool:
+        """Have the next stream go to another server, or carry a fresh token, as the end of this one demands.
+
+        Returns:
+            Whether one of the two may help.
+        """
+        if error.code == Code.UNAUTHENTICATED or wants_login(error.message, had_token=self._token is not None):
+            return self.doubt_token()
+        if error.code != Code.UNAVAILABLE and not wants_other_member(error.message):
+            return False
+        if isinstance(stream.machine, GrpcConnection):
             self._leave(stream.machine, error.message)
+        if self._is_lone_learner(error.message):
+            logger.warning(
+                "%s is a learner: give the client the addresses of the other members", *self.config.endpoints
+            )
+            return False
+        return True
+
+    async def ask_on_stream(self, path: bytes, message: bytes) -> bytes | None:
+        """Send a request that may be repeated on a stream of its own, and return the first answer.
+
+        The caller sets the deadline.
+
+        Raises:
+            ClientError: the servers refuse, or none can be reached.
+        """
+        failures = 0
+        while True:
+            stream = await self.stream(path)
+            try:
+                stream.send(message)
+                return await stream.recv()
+            except GrpcError as error:
+                if not self.stream_failed(stream, error):
+                    raise client_error(error.code, error.message) from None
+            finally:
+                stream.cancel()
+            await asyncio.sleep(pause_seconds(failures, self._rng, RETRY_SECONDS_MAX))
+            failures += 1
 
     # failures
 
@@ -298,11 +311,11 @@ class Channel:
         code, message = error.code, error.message
         if self.config.user is not None:
             sent = dict(metadata).get(b"token")
-            if message in STALE_TOKEN_TEXTS or (sent is None and message in STRANGER_TEXTS):
+            if wants_login(message, had_token=sent is not None):
                 # The server refused before doing anything. Perhaps another call has got a fresh token meanwhile.
                 if sent == self._token:
                     await self._renew_token(connection)
-                if sent != self._token:
+                if sent != self._token or connection is not self._connection:
                     return
         if code == Code.DEADLINE_EXCEEDED:
             if waited >= HASTE_SECONDS_MIN:
@@ -311,7 +324,7 @@ class Channel:
                 else:
                     connection.probe()
             raise self._error_of(error, read_only)
-        refused = message == NO_LEADER_TEXT or (message == LEARNER_TEXT and self._several)
+        refused = wants_other_member(message) and not self._is_lone_learner(message)
         if not (refused or not error.sent or (code == Code.UNAVAILABLE and read_only)):
             if code == Code.UNAVAILABLE:
                 self._leave(connection, message)
@@ -320,10 +333,14 @@ class Channel:
             raise self._error_of(error, read_only)
         self._leave(connection, message)
 
-    @staticmethod
-    def _error_of(error: GrpcError, read_only: bool) -> ClientError:
+    def _is_lone_learner(self, message: str) -> bool:
+        return message == LEARNER_TEXT and not self._several
+
+    def _error_of(self, error: GrpcError, read_only: bool) -> ClientError:
         code, message = error.code, error.message
-        if read_only or not error.sent or code in _DEFINITE or message in REFUSED_TEXTS:
+        if wants_other_member(message) and not self._is_lone_learner(message):
+            return UnavailableError(message)
+        if read_only or not error.sent or is_refusal(code, message):
             return client_error(code, message)
         return OutcomeUnknownError(code, f"{message} (the write was sent, and may or may not have happened)")
 
@@ -474,23 +491,23 @@ class Channel:
             if error.message == AUTH_DISABLED_TEXT:
                 self._set_token(None)  # as etcd's own client: no token is needed, until one is
                 return
-            if error.code in _DEFINITE:
-                raise client_error(error.code, error.message) from None
+            code = protocol_code(error.code, error.message)
+            passes = code == Code.RESOURCE_EXHAUSTED or wants_other_member(error.message)
+            if is_refusal(code, error.message) and not passes:
+                raise client_error(code, error.message) from None
             raise
         self._set_token(rpc_pb2.AuthenticateResponse.FromString(answer).token.encode())
 
     def _set_token(self, token: bytes | None) -> None:
         self._token = token
+        self._token_refused = False
         self._local_metadata: Metadata = () if token is None else ((b"token", token),)
         self._metadata: Metadata = _WITH_LEADER + self._local_metadata
 
-    async def renew_token(self) -> None:
-        """Authenticate again: the servers no longer take the token that a stream was opened with.
-
-        Raises:
-            ClientError: the servers refuse name or password, or none can be reached.
-        """
-        await self._renew_token(await self.connection(self._timeout))
+    def doubt_token(self) -> bool:
+        """Log in again before the next stream is opened; return False if there is no user to log in as."""
+        self._token_refused = self.config.user is not None
+        return self._token_refused
 
 
 def _mark_retrieved(task: asyncio.Task[GrpcConnection] | asyncio.Task[None]) -> None:

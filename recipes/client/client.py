@@ -424,14 +424,11 @@ class Client:
         Raises:
             LeaseNotFoundError: the lease is gone.
         """
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)).SerializeToString()
         async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else timeout):
-            stream = await self.rpc.lease_keepalive()
-            try:
-                stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)))
-                response = await stream.recv()
-            finally:
-                stream.cancel()
-        if response is None or response.TTL <= 0:
+            answer = await self._channel.ask_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
+        response = rpc_pb2.LeaseKeepAliveResponse.FromString(answer or b"")
+        if response.TTL <= 0:
             raise LeaseNotFoundError
         return response.TTL
 

@@ -49,6 +49,8 @@ and one that is too early leaves little time until the lease is overdue."""
 CLOSE_SECONDS_MAX = 1.0
 """How long closing waits for revocations under way; the leases expire anyway."""
 
+_REFUSALS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
+
 _KEEPALIVE = b"/etcdserverpb.Lease/LeaseKeepAlive"
 _REVOKE = b"/etcdserverpb.Lease/LeaseRevoke"
 
@@ -197,13 +199,9 @@ class KeepaliveHub:
 
     async def _run(self) -> None:
         failures = 0
-        token_refused = False
         try:
             while self._keepers:
                 try:
-                    if token_refused:
-                        await self._channel.renew_token()
-                        token_refused = False
                     stream = await self._channel.stream(_KEEPALIVE)
                 except ClientError as error:
                     logger.warning("keepalive: %s", error.message)
@@ -217,8 +215,8 @@ class KeepaliveHub:
                         self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
                 except GrpcError as error:
                     logger.info("keepalive stream broke: %s", error.message)
-                    self._channel.stream_failed(stream, error)
-                    token_refused = error.code == Code.UNAUTHENTICATED and self._channel.config.user is not None
+                    if not self._channel.stream_failed(stream, error) and error.code in _REFUSALS:
+                        self._pass_over_refused(error)
                 finally:
                     self._stream = None
                     stream.cancel()
@@ -228,6 +226,13 @@ class KeepaliveHub:
         finally:
             if self._task is asyncio.current_task():
                 self._task = None
+
+    def _pass_over_refused(self, error: GrpcError) -> None:
+        """Let the lease whose renewal ended the stream wait for its next turn, or it would end every new stream too."""
+        if waiting := [keeper for keeper in self._keepers.values() if keeper.unanswered]:
+            refused = min(waiting, key=lambda keeper: keeper.unanswered[0])
+            refused.unanswered.clear()
+            logger.warning("keepalive: lease %x is not renewed: %s", refused.lease_id, error.message)
 
     def _open(self, stream: ClientStream) -> None:
         self._stream = stream

@@ -16,6 +16,7 @@ from typing import BinaryIO, Literal, TypeAlias
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from recipes._base.remedies import wants_login
 from recipes.client.channel import Channel
 from recipes.client.cluster import Member
 from recipes.client.rpc import Rpc
@@ -234,6 +235,18 @@ async def read_snapshot(rpc: Rpc) -> AsyncGenerator[bytes]:
     Raises:
         ClientError: the member failed, or what came was damaged.
     """
+    for last_try in (False, True):
+        try:
+            async with aclosing(_checked_parts(rpc)) as parts:
+                async for part in parts:
+                    yield part
+            return
+        except ClientError as error:  # servers look at the token before the first part
+            if last_try or not (wants_login(error.message) and rpc._channel.doubt_token()):
+                raise
+
+
+async def _checked_parts(rpc: Rpc) -> AsyncGenerator[bytes]:
     digest = hashlib.sha256()
     size = 0
     tail = b""

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.faults import GrpcError
+from recipes._base.remedies import wants_login
 from recipes.client.backoff import pause_seconds
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.storeidentity import StoreIdentity
@@ -180,7 +181,6 @@ class WatchHub:
         self._stream: ClientStream | None = None
         self._task: asyncio.Task[None] | None = None
         self._checking: set[asyncio.Task[None]] = set()
-        self._token_refused = False
         self._was_interrupted = False
         self.unread_bytes = 0
         """What the client's watchers hold for their readers; they count it."""
@@ -299,9 +299,6 @@ class WatchHub:
         try:
             while self._subscriptions and not self._closed:
                 try:
-                    if self._token_refused:
-                        await self._channel.renew_token()
-                        self._token_refused = False
                     stream = await self._channel.stream(_WATCH)
                 except UnavailableError as error:
                     logger.warning("watch: %s", error.message)
@@ -311,26 +308,27 @@ class WatchHub:
                     self._fail_all(error)
                     return
                 learning = asyncio.get_running_loop().create_task(self._learn_record(), name="recipes-watch")
+                mendable = False
                 try:
                     if self._was_interrupted:
                         await self._check_store()
                     self._open(stream)
                     while (message := await stream.recv()) is not None:
-                        failures = 0
-                        self._receive(rpc_pb2.WatchResponse.FromString(message))
+                        response = rpc_pb2.WatchResponse.FromString(message)
+                        if failures and not response.canceled:
+                            failures = 0
+                        self._receive(response)
                     failure = GrpcError(Code.UNAVAILABLE, "the server ended the watch stream")
                 except GrpcError as error:
                     failure = error
-                    self._channel.stream_failed(stream, error)
+                    mendable = self._channel.stream_failed(stream, error)
                 except (UnavailableError, DeadlineExceededError) as error:
                     failure = GrpcError(Code.UNAVAILABLE, f"the store cannot be asked: {error.message}")
                 finally:
                     self._lost(stream)
                     learning.cancel()
                     await asyncio.wait({learning})
-                if failure.code == Code.UNAUTHENTICATED and self._channel.config.user is not None:
-                    self._token_refused = True
-                elif failure.code in _FINAL:
+                if failure.code in _FINAL and not mendable:
                     self._fail_all(client_error(failure.code, failure.message))
                     return
                 logger.info("watch stream broke: %s", failure.message)
@@ -470,20 +468,17 @@ class WatchHub:
         else:
             reason = response.cancel_reason or "the server cancelled the watch"
             denied = "permission denied" in reason
-            if (denied or "auth token" in reason) and self._may_be_the_token(subscription):
+            # Older servers say "permission denied" also of a token that has expired: that is worth one more try.
+            if (wants_login(reason) or (denied and not subscription._refused)) and self._log_in_again():
+                subscription._refused = denied
                 return
             error = ClientError(Code.PERMISSION_DENIED if denied else Code.CANCELLED, reason)
         self._fail(subscription, error)
 
-    def _may_be_the_token(self, subscription: Subscription) -> bool:
-        """Try a refused watch again on a new stream, once.
-
-        Servers say "permission denied" also when the token that the stream was opened with has expired.
-        """
-        if self._channel.config.user is None or subscription._refused or self._stream is None:
+    def _log_in_again(self) -> bool:
+        """Move all watches to a stream with a fresh token; return whether that can be done."""
+        if self._stream is None or not self._channel.doubt_token():
             return False
-        subscription._refused = True
-        self._token_refused = True
         self._stream.cancel()
         return True
 

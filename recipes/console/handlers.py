@@ -20,7 +20,7 @@ from tornado.iostream import StreamClosedError
 from tornado.web import HTTPError, RequestHandler, StaticFileHandler
 
 from kvserver.errors import Code
-from recipes.client.channel import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
+from recipes._base.remedies import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
 from recipes.client.maintenance import read_snapshot
 from recipes.client.types import Json
 from recipes.console.addresses import Query, RequestError

@@ -9,8 +9,8 @@ from typing import cast
 
 from kvserver.errors import Code
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base.remedies import AUTH_DISABLED_TEXT
 from recipes.client.auth import Access, Permission
-from recipes.client.channel import AUTH_DISABLED_TEXT
 from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
 from recipes.console.visit import Done, Page, Visit
