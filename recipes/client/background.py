@@ -15,11 +15,13 @@ import logging
 import sys
 import threading
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
-from recipes.client.forking import Origin, after_fork_in_child, keep
+from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
@@ -39,6 +41,20 @@ class Ending(Protocol):
         ...
 
 
+class _NoIdleThreads(ThreadPoolExecutor):
+    """Looks up names and writes files on threads that end with their job.
+
+    A child that was forked without Python's hooks would wait at its end, for ever, for an idle thread of its parent.
+    """
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        executor = ThreadPoolExecutor(1, "recipes-blocking")
+        try:
+            return executor.submit(function, *args, **kwargs)
+        finally:
+            executor.shutdown(wait=False)
+
+
 _lock = threading.RLock()
 _started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
 _endings: WeakSet[Ending] = WeakSet()
@@ -50,12 +66,14 @@ _origin = Origin()
 def background_loop() -> asyncio.AbstractEventLoop:
     """Return the process's background loop, starting it if need be; for any thread, and for a signal's handler."""
     global _started
+    notice_fork()
     started = _started
     if started is not None:
         return started[0]
     with _lock:
         if _started is None:
             loop = asyncio.new_event_loop()
+            loop.set_default_executor(_NoIdleThreads())
             thread = threading.Thread(target=_serve, args=(loop,), name="recipes-background", daemon=True)
             thread.start()
             if _started is None:
@@ -77,7 +95,9 @@ def post(function: Callable[[T], object], argument: T) -> None:
 
 def on_background_thread() -> bool:
     """Return whether the caller runs on the background loop's thread."""
-    return _started is not None and _started[1] is threading.current_thread()
+    started = _started
+    # A thread of a child may get the number, and so the identity, of the parent's background thread.
+    return started is not None and started[1] is threading.current_thread() and not is_fork_unnoticed()
 
 
 def process_ends() -> bool:
@@ -154,7 +174,7 @@ def _stop() -> None:
     if _process_ends:
         return
     _process_ends = True
-    if _started is None or _started[0].is_closed():
+    if _started is None or _started[0].is_closed() or is_fork_unnoticed():
         return
     loop, thread = _started
     ending = asyncio.run_coroutine_threadsafe(_end_all(), loop)

@@ -30,7 +30,7 @@ from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal,
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.backoff import pause_seconds
 from recipes.client.endpoints import Endpoint
-from recipes.client.forking import keep, once_forgotten, tell_after_fork
+from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
 from recipes.client.lookout import Lookout
 from recipes.client.pool import Pool
 from recipes.client.refusals import missing_right
@@ -436,6 +436,7 @@ class Channel:
         await self._pool.close()
 
     def _check_usable(self) -> None:
+        notice_fork()
         if self._closed:
             raise RuntimeError("the client is closed: open a new one")
         loop = asyncio.get_running_loop()

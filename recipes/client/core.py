@@ -6,10 +6,10 @@ import asyncio
 import random
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from recipes.client.channel import Channel
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.keepalive import KeepaliveHub, background_hub
 from recipes.client.rpc import Rpc
 from recipes.client.settings import ChannelConfig
@@ -67,6 +67,7 @@ class Core:
         Takes a few seconds at most, also while the servers are away. A cancelled call closes too, and returns soon;
         what is not closed by then is closed in the background.
         """
+        notice_fork()
         closing = asyncio.get_running_loop().create_task(self._close(), name="recipes-closing a client")
         _closing.add(closing)
         closing.add_done_callback(_closing.discard)
@@ -87,6 +88,11 @@ class Core:
                 await self.watches.close()
             finally:
                 await self.channel.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a Client cannot be pickled or deep-copied, nor can a recipe that has one: make one in each process"
+        )
 
     def __del__(self) -> None:
         # The collector may run on any thread, and long after the loop has ended.

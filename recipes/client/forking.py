@@ -2,7 +2,8 @@
 
 Sockets, loops and leases belong to the parent. A child that used them would mix its bytes into the parent's connection,
 or end the parent's sessions. So whatever holds one registers here, and is told in the child, before any other code
-runs there; prefork servers (gunicorn, celery) and ``multiprocessing`` can fork with clients open.
+runs there; prefork servers (gunicorn, celery) and ``multiprocessing`` can fork with clients open. uWSGI forks without
+telling Python: there the child is told at its first call, by :func:`notice_fork`.
 
 What an inherited object does in the child is one of three things:
 
@@ -21,6 +22,7 @@ import asyncio
 import concurrent.futures.thread  # noqa: F401, for its hook after a fork: see the end
 import logging
 import os
+import threading
 from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakSet
@@ -34,11 +36,14 @@ class Inheritable(Protocol):
     """Something that a child must not go on with."""
 
     def after_fork(self) -> None:
-        """Forget what belongs to the parent; called in the child, on its only thread, where no loop runs."""
+        """Forget what belongs to the parent; called in the child, before any thread goes on with the recipes."""
         ...
 
 
 _forks = 0
+_pid = os.getpid()
+_telling: dict[int, threading.RLock] = {}  # a lock for each process: the parent's may be held
+_told_pid = _pid
 _forgetting: list[Callable[[], None]] = []
 _registered: WeakSet[Inheritable] = WeakSet()
 _afterwards: list[Callable[[], None]] = []
@@ -56,11 +61,13 @@ class Origin:
     __slots__ = ("_forks",)
 
     def __init__(self) -> None:
+        notice_fork()
         self._forks = _forks
 
     @property
     def is_parent(self) -> bool:
         """Whether that was a process from which this one was forked since."""
+        notice_fork()
         return self._forks != _forks
 
     def check(self, what: str) -> None:
@@ -72,12 +79,13 @@ class Origin:
         Raises:
             ForkedError: it was opened before the fork.
         """
-        if self._forks != _forks:
+        if self.is_parent:
             raise ForkedError(f"{what} was opened before the fork: open a new one in this process")
 
 
 def tell_after_fork(thing: Inheritable) -> None:
     """Have ``thing.after_fork()`` called in every child, as long as the thing lives."""
+    notice_fork()
     _registered.add(thing)
 
 
@@ -111,6 +119,31 @@ def disown(transport: asyncio.BaseTransport | None) -> None:
         os.close(null)
 
 
+def is_fork_unnoticed() -> bool:
+    """Return whether this is a child in which everything still believes that it is in the parent."""
+    return os.getpid() != _told_pid
+
+
+def notice_fork() -> None:
+    """Tell everything of a fork, if there was one; other threads wait until that is done."""
+    global _pid, _told_pid
+    pid = os.getpid()
+    if pid == _told_pid:
+        return
+    with _telling.setdefault(pid, threading.RLock()):
+        if pid != _pid:  # else another thread has told them, or this one is at it
+            _pid = pid
+            _in_child()
+            _told_pid = pid
+
+
+def _hook() -> None:
+    """A fork of which Python tells is one for sure, also where a new pid namespace gives the child the same pid."""
+    global _pid, _told_pid
+    _pid = _told_pid = 0
+    notice_fork()
+
+
 def _in_child() -> None:
     global _forks
     _forks += 1
@@ -134,4 +167,4 @@ def _run(step: Callable[[], None]) -> None:
 # Views resume on a thread that starts in the hook. Hooks run in the order of their registration, and the executor
 # of the standard library has a lock that its own hook frees: that one has to come first, so it is imported here.
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=_hook)

@@ -31,7 +31,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.faults import GrpcError
 from recipes._base.remedies import wants_login
 from recipes.client.backoff import pause_seconds
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.storeidentity import StoreIdentity
 from recipes.errors import (
     ClientError,
@@ -210,6 +210,7 @@ class WatchHub:
         """
         if self._closed:
             raise RuntimeError("the client is closed: open a new one")
+        notice_fork()
         subscription = Subscription(self, spec, sink, start_revision)
         self._subscriptions[subscription] = None
         self._attach(subscription)
