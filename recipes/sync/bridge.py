@@ -25,17 +25,20 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar, copy_context
+from datetime import timedelta
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
+from recipes._base.arguments import in_seconds
+from recipes._base.functions import ABANDONED, ask, check_plain, perform_blocking
 from recipes._base.holding import caller
 from recipes._base.in_time import in_a_hurry
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
 from recipes.client.forking import Origin
 from recipes.sync.callbacks import Lane
-from recipes.sync.threads import run_on_thread
+from recipes.sync.threads import blocking_caller, run_on_thread
 
 if TYPE_CHECKING:
     from recipes.client.client import Client
@@ -46,6 +49,8 @@ REMIND_SECONDS = 5.0
 """How long work on a thread may go on after it should have ended before a warning says that it is waited for."""
 
 _WAITED_FOR = "%r should end, and is waited for: have it look at 'revoked' or 'lost'; a second interrupt stops waiting"
+
+_NOT_ASYNC = "give a plain def, or take the recipe from recipes instead of recipes.sync"
 
 CLEANUP_SECONDS = 0.3
 """How long an interrupted call waits until it has given back what it took: a few exchanges with a server that is there.
@@ -248,7 +253,7 @@ def run(work: Coroutine[object, object, T], undo: Callable[[T], Coroutine[object
             "this would wait for itself: a condition or strategy runs on the recipes' own thread, and cannot call them"
         )
     context = copy_context()
-    context.run(caller.set, threading.current_thread())
+    context.run(caller.set, blocking_caller())
     loop = background_loop()
     waiting: _Call[T] = _Call(loop)
     context.run(_served.set, waiting)
@@ -271,7 +276,7 @@ def call(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     if on_background_thread():
         return function(*args, **kwargs)
     context = copy_context()
-    context.run(caller.set, threading.current_thread())
+    context.run(caller.set, blocking_caller())
     loop = background_loop()
     waiting: _Call[T] = _Call(loop)
     try:
@@ -417,7 +422,7 @@ class Event:
         """Return whether it has happened. A signal's handler may ask, too."""
         return self._inner.is_set()
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until it happens.
 
         Args:
@@ -429,7 +434,7 @@ class Event:
 
         async def work() -> bool:
             try:
-                async with asyncio.timeout(timeout):
+                async with asyncio.timeout(in_seconds(timeout)):
                     return await self._inner.wait()
             except TimeoutError:
                 return self._inner.is_set()
@@ -466,24 +471,25 @@ class Telling:
 
 def telling(function: Callable[..., object]) -> Telling:
     """Return what the recipes may call to tell something."""
-    return Telling(function)
+    return Telling(check_plain("function", function, _NOT_ASYNC))
 
 
 def answering(function: Callable[..., T]) -> Callable[..., T]:
     """Return what the recipes may ask: runs on the loop, and sees faces."""
 
-    def ask(*args: object) -> T:
-        return function(*(wrap(argument) for argument in args))
+    def answer(*args: object) -> T:
+        return ask(function, *(wrap(argument) for argument in args))
 
-    return ask
+    return answer
 
 
 def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
     """Return what the recipes may have work done by: it runs on a thread of its own, and is waited for.
 
     Nothing can stop a thread from outside. When the recipes cancel the work, they wait until it ends by itself; it sees
-    in what it was given (``lost``, ``revoked``) that it should.
+    in what it was given (``lost``, ``revoked``) that it should. Only a handler with a time limit is left behind.
     """
+    check_plain("function", function, _NOT_ASYNC)
 
     async def work(*args: object) -> T:
         loop = asyncio.get_running_loop()
@@ -491,11 +497,12 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
         results: list[T] = []
         errors: list[BaseException] = []
 
-        def body() -> None:
+        def body() -> bool:
             try:
-                results.append(function(*(wrap(argument) for argument in args)))
+                results.append(perform_blocking(function, *(wrap(argument) for argument in args)))
             except BaseException as error:
                 errors.append(error)
+            return not errors
 
         def ended() -> None:
             try:
@@ -514,6 +521,9 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
                 await done.wait()
             except asyncio.CancelledError as error:
                 cancelled = error
+                if ABANDONED in error.args:
+                    logger.warning("%r is not waited for; its thread stays until the function returns", function)
+                    break
                 reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _WAITED_FOR, function)
         if served is not None:
             served.functions -= 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes import lock as source
-from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import Event, Face, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -107,8 +107,7 @@ class Lock(Face):
         timeout: float | None = None,
         reentrant: bool = False,
     ) -> None:
-        self._inner = call(
-            source.Lock,
+        self._inner = source.Lock(
             inner_client(client),
             name,
             ttl=ttl,

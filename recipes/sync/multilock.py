@@ -105,8 +105,7 @@ class MultiLock(Face):
         owner: str | bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._inner = call(
-            source.MultiLock,
+        self._inner = source.MultiLock(
             inner_client(client),
             names,
             ttl=ttl,

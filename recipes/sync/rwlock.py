@@ -56,8 +56,7 @@ class RWLock(Face):
         owner: str | bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._inner = call(
-            source.RWLock,
+        self._inner = source.RWLock(
             inner_client(client),
             name,
             ttl=ttl,

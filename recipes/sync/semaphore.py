@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes import semaphore as source
-from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import Event, Face, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -102,8 +102,7 @@ class Semaphore(Face):
         owner: str | bytes | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._inner = call(
-            source.Semaphore,
+        self._inner = source.Semaphore(
             inner_client(client),
             name,
             permits,

@@ -3,6 +3,9 @@
 A function never waits for a thread: it gets the one that became idle last, or a new one. Starting a thread for each
 function would cost the loop as much as a request does. The standard library's executor does not fit: its threads keep
 the process from ending, and never end when idle.
+
+A function inherits neither the context variables nor the locks of the one before it. What is in ``threading.local``
+stays, such as a connection to a database; after a failure, which may have broken that, the thread ends.
 """
 
 from __future__ import annotations
@@ -12,12 +15,13 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
+from recipes._base.holding import caller
 from recipes.client.forking import after_fork_in_child
 
 IDLE_SECONDS = 2.0
 """A thread ends after so long without work, and with it what functions left in ``threading.local``."""
 
-_Inbox = SimpleQueue[tuple[Callable[[], None], Callable[[], None]]]
+_Inbox = SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
 
 _idle: dict[_Inbox, bool] = {}
 """The inboxes of idle threads, oldest first. Who takes one out, which is atomic, decides what its thread does next."""
@@ -25,11 +29,35 @@ _idle: dict[_Inbox, bool] = {}
 after_fork_in_child(_idle.clear)
 
 
-def run_on_thread(function: Callable[[], None], ended: Callable[[], None]) -> None:
+class _Shift(threading.Thread):
+    """Stands for a thread, as the holder of locks, while it runs one function; is itself never started."""
+
+    def __init__(self) -> None:
+        super().__init__(name="recipes-work")
+        self.thread: threading.Thread | None = threading.current_thread()
+
+    def is_alive(self) -> bool:
+        return self.thread is not None
+
+    def perform(self, function: Callable[[], bool]) -> bool:
+        caller.set(self)
+        try:
+            return function()
+        finally:
+            self.thread = None
+
+
+def blocking_caller() -> threading.Thread:
+    """Return who holds what is acquired on this thread now."""
+    thread, shift = threading.current_thread(), caller.get()
+    return shift if isinstance(shift, _Shift) and shift.thread is thread else thread
+
+
+def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
     """Call a function on a thread that does nothing else meanwhile, with no context variable set.
 
     Args:
-        function: The function; it must not raise.
+        function: Returns whether it went well, and does not raise.
         ended: Called after it, when the thread can be given the next function.
     """
     try:
@@ -48,7 +76,9 @@ def _serve(inbox: _Inbox) -> None:
             if _idle.pop(inbox, False):
                 return
             continue
-        Context().run(function)
+        if not Context().run(_Shift().perform, function):
+            ended()
+            return
         _idle[inbox] = True
         ended()
         del function, ended  # an idle thread keeps no item and no result alive

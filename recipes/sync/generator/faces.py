@@ -22,6 +22,10 @@ from recipes.sync.generator.sources import (
 )
 from recipes.sync.generator.wording import attribute_text, documentation
 
+MADE_ON_ANY_THREAD = frozenset({"Client", "Lock", "MultiLock", "RWLock", "Semaphore"})
+"""Their constructors touch nothing that lives on the loop. Locks are made for each use, and the way to the loop costs
+more than making one; a client in a module starts no thread in the master of a prefork server."""
+
 
 class Face:
     """Writes one class."""
@@ -342,8 +346,11 @@ class Face:
                     if class_of(where) is not None and not is_offered(where):
                         return ""
         parameters, handed = self.signature(member)
-        self.module.bridge.add("call")
-        made = f"call(source.{self.name[1]}{', ' if handed else ''}{handed})"
+        if self.name[1] in MADE_ON_ANY_THREAD:
+            made = f"source.{self.name[1]}({handed})"
+        else:
+            self.module.bridge.add("call")
+            made = f"call(source.{self.name[1]}{', ' if handed else ''}{handed})"
         return f"    def __init__({parameters}) -> None:\n        self._inner = {made}"
 
 

@@ -14,7 +14,7 @@ from subprocess import PIPE
 
 import pytest
 
-from recipes.sync import Client, Registry, Session, SessionState, threads
+from recipes.sync import Client, Lock, Registry, Session, SessionState, threads
 from recipes.sync.bridge import run, telling, working
 from recipes.sync.callbacks import THREADS_MAX
 from tests.support.processes import NodeProcess
@@ -67,6 +67,25 @@ def test_work_reuses_a_thread_but_not_its_context(monkeypatch: pytest.MonkeyPatc
     thread, _ = run(working(handle)())
     thread.join(SECONDS)
     assert not thread.is_alive()
+
+
+def test_work_inherits_no_lock_of_the_work_before(client: Client) -> None:
+    lock = Lock(client, "jobs", ttl=60, reentrant=True)
+    assert run(working(lambda: lock.try_acquire() is not None and lock.held is not None)())
+    assert run(working(lock.try_acquire)()) is None
+    assert lock.release()
+
+
+def test_work_inherits_nothing_of_work_that_failed() -> None:
+    local = threading.local()
+
+    def fail() -> None:
+        local.connection = "broken"
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        run(working(fail)())
+    assert run(working(lambda: dict(vars(local)))()) == {}
 
 
 def test_work_never_waits_for_a_thread_while_idle_ones_end(monkeypatch: pytest.MonkeyPatch) -> None:
