@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Literal, TypeAlias
 
 from kvserver.proto import auth_pb2, rpc_pb2
@@ -49,19 +50,21 @@ class Auth:
     def __init__(self, rpc: Rpc) -> None:
         self._rpc = rpc.auth
 
-    async def enable(self, *, timeout: float | None = None) -> None:
+    async def enable(self, *, timeout: float | timedelta | None = None) -> None:
         """Let nobody in without a name from now on."""
         await self._rpc.auth_enable(rpc_pb2.AuthEnableRequest(), timeout=timeout)
 
-    async def disable(self, *, timeout: float | None = None) -> None:
+    async def disable(self, *, timeout: float | timedelta | None = None) -> None:
         """Let everybody in again."""
         await self._rpc.auth_disable(rpc_pb2.AuthDisableRequest(), timeout=timeout)
 
-    async def enabled(self, *, timeout: float | None = None) -> bool:
+    async def enabled(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether users have to authenticate."""
         return (await self._rpc.auth_status(rpc_pb2.AuthStatusRequest(), timeout=timeout)).enabled
 
-    async def add_user(self, name: str, password: str | None = None, *, timeout: float | None = None) -> None:
+    async def add_user(
+        self, name: str, password: str | None = None, *, timeout: float | timedelta | None = None
+    ) -> None:
         """Add a user.
 
         Args:
@@ -73,44 +76,44 @@ class Auth:
         request = rpc_pb2.AuthUserAddRequest(name=name, password=password or "", options=options)
         await self._rpc.user_add(request, timeout=timeout)
 
-    async def delete_user(self, name: str, *, timeout: float | None = None) -> None:
+    async def delete_user(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a user."""
         await self._rpc.user_delete(rpc_pb2.AuthUserDeleteRequest(name=name), timeout=timeout)
 
-    async def change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
+    async def change_password(self, name: str, password: str, *, timeout: float | timedelta | None = None) -> None:
         """Give a user another password."""
         request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=password)
         await self._rpc.user_change_password(request, timeout=timeout)
 
-    async def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def users(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the names of all users."""
         return tuple((await self._rpc.user_list(rpc_pb2.AuthUserListRequest(), timeout=timeout)).users)
 
-    async def roles_of(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def roles_of(self, user: str, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the roles of a user."""
         return tuple((await self._rpc.user_get(rpc_pb2.AuthUserGetRequest(name=user), timeout=timeout)).roles)
 
-    async def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    async def grant_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
         """Give a user a role."""
         await self._rpc.user_grant_role(rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role), timeout=timeout)
 
-    async def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    async def revoke_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
         """Take a role from a user."""
         await self._rpc.user_revoke_role(rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role), timeout=timeout)
 
-    async def add_role(self, name: str, *, timeout: float | None = None) -> None:
+    async def add_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Add a role."""
         await self._rpc.role_add(rpc_pb2.AuthRoleAddRequest(name=name), timeout=timeout)
 
-    async def delete_role(self, name: str, *, timeout: float | None = None) -> None:
+    async def delete_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a role, and take it from everybody who has it."""
         await self._rpc.role_delete(rpc_pb2.AuthRoleDeleteRequest(role=name), timeout=timeout)
 
-    async def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    async def roles(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the names of all roles."""
         return tuple((await self._rpc.role_list(rpc_pb2.AuthRoleListRequest(), timeout=timeout)).roles)
 
-    async def permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+    async def permissions(self, role: str, *, timeout: float | timedelta | None = None) -> tuple[Permission, ...]:
         """Return what a role may do."""
         response = await self._rpc.role_get(rpc_pb2.AuthRoleGetRequest(role=role), timeout=timeout)
         return tuple(Permission(_ACCESS[raw.permType], raw.key, raw.range_end) for raw in response.perm)
@@ -124,7 +127,7 @@ class Auth:
         prefix: bool = False,
         range_end: str | bytes | None = None,
         from_key: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Let a role read or write keys.
 
@@ -153,7 +156,7 @@ class Auth:
         prefix: bool = False,
         range_end: str | bytes | None = None,
         from_key: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Take back what was granted on exactly these keys; the arguments are those of :meth:`grant_permission`."""
         start, end = resolve(b"", key, prefix=prefix, range_end=range_end, from_key=from_key)

@@ -12,10 +12,13 @@ import os
 import random
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
 from kvserver.proto import rpc_pb2
+from recipes._base.arguments import in_seconds, whole_seconds
+from recipes._base.models import Storable, to_value
 from recipes.client.endpoints import Endpoint
 from recipes.client.keys import resolve, to_bytes
 from recipes.client.settings import ChannelConfig
@@ -72,8 +75,8 @@ class Client:
         endpoints: str | Sequence[str] = "127.0.0.1:2379",
         *,
         namespace: str | bytes = "",
-        timeout: float = 5.0,
-        dial_timeout: float = 2.0,
+        timeout: float | timedelta = 5.0,
+        dial_timeout: float | timedelta = 2.0,
         tls: Tls | ssl.SSLContext | None = None,
         user: str | None = None,
         password: str = "",
@@ -81,7 +84,12 @@ class Client:
     ) -> None:
         if _core is None:
             config = ChannelConfig.parse(
-                endpoints, timeout=timeout, dial_timeout=dial_timeout, tls=tls, user=user, password=password
+                endpoints,
+                timeout=in_seconds(timeout),
+                dial_timeout=in_seconds(dial_timeout),
+                tls=tls,
+                user=user,
+                password=password,
             )
             _core = _new_core(config)
         self._core = _core
@@ -98,7 +106,7 @@ class Client:
         environ: Mapping[str, str] | None = None,
         *,
         namespace: str | bytes = "",
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> Client:
         """Return a client for the servers that the environment names, as for etcdctl and ``kvctl``.
 
@@ -116,7 +124,7 @@ class Client:
         """
         from recipes.client.environment import config_of
 
-        config = config_of(os.environ if environ is None else environ, timeout)
+        config = config_of(os.environ if environ is None else environ, in_seconds(timeout))
         return cls(namespace=namespace, _core=_new_core(config))
 
     @property
@@ -165,7 +173,12 @@ class Client:
     # keys
 
     async def get(
-        self, key: str | bytes, *, revision: int = 0, serializable: bool = False, timeout: float | None = None
+        self,
+        key: str | bytes,
+        *,
+        revision: int = 0,
+        serializable: bool = False,
+        timeout: float | timedelta | None = None,
     ) -> KeyValue | None:
         """Read one key.
 
@@ -208,7 +221,7 @@ class Client:
         max_mod_revision: int = 0,
         min_create_revision: int = 0,
         max_create_revision: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> RangeResult:
         """Read a range of keys in one answer; the arguments are those of :class:`~recipes.client.txn.Get`.
 
@@ -235,7 +248,12 @@ class Client:
         return RangeResult(response, self._cut)
 
     async def scan(
-        self, prefix: str | bytes, *, revision: int = 0, page_keys: int = PAGE_KEYS, timeout: float | None = None
+        self,
+        prefix: str | bytes,
+        *,
+        revision: int = 0,
+        page_keys: int = PAGE_KEYS,
+        timeout: float | timedelta | None = None,
     ) -> AsyncIterator[KeyValue]:
         """Iterate over all keys below a prefix in key order, as of one revision, a page a call.
 
@@ -262,17 +280,17 @@ class Client:
     async def put(
         self,
         key: str | bytes,
-        value: str | bytes,
+        value: Storable,
         *,
         lease: LeaseLike | None = None,
         previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> PutResult:
         """Write one key.
 
         Args:
             key: The key.
-            value: Its new value.
+            value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
             lease: What keeps the key alive: a lease id or a session; None for a key that stays.
             previous: Return what the key held before.
             timeout: Deadline in seconds.
@@ -284,7 +302,7 @@ class Client:
         raw = self._prefix + to_bytes(key)
         if not raw:
             raise ValueError("the key is empty")
-        request = rpc_pb2.PutRequest(key=raw, value=to_bytes(value), prev_kv=previous)
+        request = rpc_pb2.PutRequest(key=raw, value=to_value(value), prev_kv=previous)
         if lease is not None:
             request.lease = lease_id_of(lease)
         return PutResult(await self._put(request, timeout=timeout), self._cut)
@@ -297,7 +315,7 @@ class Client:
         range_end: str | bytes | None = None,
         from_key: bool = False,
         previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> DeleteResult:
         """Delete a key or a range; the arguments are those of :class:`~recipes.client.txn.Delete`.
 
@@ -313,7 +331,7 @@ class Client:
         then: Sequence[Operation] = (),
         otherwise: Sequence[Operation] = (),
         *,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> TxnResult:
         """Check conditions, and run operations that depend on the outcome, as one step.
 
@@ -339,7 +357,7 @@ class Client:
         response = await self.rpc.kv.txn(txn.message(self._prefix), timeout=timeout, read_only=txn.read_only)
         return TxnResult(response, self._cut)
 
-    async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+    async def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:
         """Forget history below ``revision``; for the whole store, whatever the namespace.
 
         Args:
@@ -393,7 +411,9 @@ class Client:
 
     # leases
 
-    async def grant_lease(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> int:
+    async def grant_lease(
+        self, ttl: int | timedelta, *, lease_id: int = 0, timeout: float | timedelta | None = None
+    ) -> int:
         """Make a lease that nobody keeps alive; see :class:`~recipes.session.Session` for one that is.
 
         Args:
@@ -404,10 +424,12 @@ class Client:
         Returns:
             The lease's id.
         """
+        if isinstance(ttl, timedelta):
+            ttl = whole_seconds("ttl", ttl)
         response = await self.rpc.lease.grant(rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease_id), timeout=timeout)
         return response.ID
 
-    async def revoke_lease(self, lease: LeaseLike, *, timeout: float | None = None) -> None:
+    async def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
         """End a lease now; its keys are deleted.
 
         Raises:
@@ -415,7 +437,7 @@ class Client:
         """
         await self.rpc.lease.revoke(rpc_pb2.LeaseRevokeRequest(ID=lease_id_of(lease)), timeout=timeout)
 
-    async def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | None = None) -> int:
+    async def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Renew a lease once.
 
         Returns:
@@ -425,14 +447,14 @@ class Client:
             LeaseNotFoundError: the lease is gone.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)).SerializeToString()
-        async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else timeout):
+        async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else in_seconds(timeout)):
             answer = await self._channel.ask_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
         response = rpc_pb2.LeaseKeepAliveResponse.FromString(answer or b"")
         if response.TTL <= 0:
             raise LeaseNotFoundError
         return response.TTL
 
-    async def lease_ttl(self, lease: LeaseLike, *, timeout: float | None = None) -> int:
+    async def lease_ttl(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Return the seconds a lease has left.
 
         Raises:
@@ -444,7 +466,7 @@ class Client:
             raise LeaseNotFoundError
         return response.TTL
 
-    async def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
+    async def leases(self, *, timeout: float | timedelta | None = None) -> tuple[int, ...]:
         """Return the ids of all leases of the store."""
         response = await self.rpc.lease.leases(rpc_pb2.LeaseLeasesRequest(), timeout=timeout)
         return tuple(lease.ID for lease in response.leases)

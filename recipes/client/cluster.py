@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 
 from kvserver.proto import rpc_pb2
 from recipes.client.rpc import Rpc
@@ -38,13 +39,13 @@ class Cluster:
     def __init__(self, rpc: Rpc) -> None:
         self._rpc = rpc.cluster
 
-    async def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
+    async def members(self, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
         """Return the members."""
         response = await self._rpc.member_list(rpc_pb2.MemberListRequest(linearizable=True), timeout=timeout)
         return _members(response.members)
 
     async def add_member(
-        self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | None = None
+        self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | timedelta | None = None
     ) -> Member:
         """Add a member; start it afterwards, with ``--initial-cluster-state existing``.
 
@@ -60,19 +61,23 @@ class Cluster:
         response = await self._rpc.member_add(request, timeout=timeout)
         return _member(response.member)
 
-    async def remove_member(self, member: int | Member, *, timeout: float | None = None) -> tuple[Member, ...]:
+    async def remove_member(
+        self, member: int | Member, *, timeout: float | timedelta | None = None
+    ) -> tuple[Member, ...]:
         """Remove a member for good, and return the members that are left."""
         response = await self._rpc.member_remove(rpc_pb2.MemberRemoveRequest(ID=_id(member)), timeout=timeout)
         return _members(response.members)
 
     async def update_member(
-        self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | None = None
+        self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
         """Change where the others reach a member, and return the members."""
         request = rpc_pb2.MemberUpdateRequest(ID=_id(member), peerURLs=_urls(peer_urls))
         return _members((await self._rpc.member_update(request, timeout=timeout)).members)
 
-    async def promote_member(self, member: int | Member, *, timeout: float | None = None) -> tuple[Member, ...]:
+    async def promote_member(
+        self, member: int | Member, *, timeout: float | timedelta | None = None
+    ) -> tuple[Member, ...]:
         """Give a learner that has caught up its vote, and return the members."""
         response = await self._rpc.member_promote(rpc_pb2.MemberPromoteRequest(ID=_id(member)), timeout=timeout)
         return _members(response.members)

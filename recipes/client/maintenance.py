@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO, Literal, TypeAlias
 
@@ -121,7 +122,7 @@ class Maintenance:
         finally:
             await channel.close()
 
-    async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> MemberStatus:
+    async def status(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> MemberStatus:
         """Return the state of a member."""
         async with self._at(endpoint) as rpc:
             raw = await rpc.maintenance.status(rpc_pb2.StatusRequest(), timeout=timeout)
@@ -140,12 +141,14 @@ class Maintenance:
             db_size_quota_bytes=raw.dbSizeQuota,
         )
 
-    async def defragment(self, endpoint: str | None = None, *, timeout: float | None = None) -> None:
+    async def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
         """Give free space in a member's data back to the disk. The member may not answer others meanwhile."""
         async with self._at(endpoint) as rpc:
             await rpc.maintenance.defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
 
-    async def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None) -> KvHash:
+    async def hash_kv(
+        self, endpoint: str | None = None, *, revision: int = 0, timeout: float | timedelta | None = None
+    ) -> KvHash:
         """Return a member's hash over its key-values, to compare members with.
 
         Args:
@@ -190,20 +193,20 @@ class Maintenance:
             raise
         return size
 
-    async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+    async def alarms(self, *, timeout: float | timedelta | None = None) -> tuple[Alarm, ...]:
         """Return the alarms that are on."""
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         response = await self._rpc.maintenance.alarm(request, timeout=timeout, read_only=True)
         return tuple(Alarm(raw.memberID, _KINDS[raw.alarm]) for raw in response.alarms if raw.alarm in _KINDS)
 
-    async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+    async def disarm(self, alarm: Alarm, *, timeout: float | timedelta | None = None) -> None:
         """Switch an alarm off, after its cause was removed."""
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=alarm.member_id, alarm=_TYPES[alarm.kind]
         )
         await self._rpc.maintenance.alarm(request, timeout=timeout)
 
-    async def move_leader(self, member: int | Member, *, timeout: float | None = None) -> None:
+    async def move_leader(self, member: int | Member, *, timeout: float | timedelta | None = None) -> None:
         """Have another member lead.
 
         Only the leader can do that; it is looked for among the client's endpoints.

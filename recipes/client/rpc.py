@@ -12,12 +12,14 @@ results; failures are :class:`recipes.errors.ClientError`. Use it for what the c
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
 from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcError
+from recipes._base.arguments import in_seconds
 from recipes.client.channel import Channel
 from recipes.errors import ClientError, client_error
 
@@ -49,7 +51,12 @@ class UnaryCall(Generic[Request, Response]):
         self.local = local
 
     async def __call__(
-        self, request: Request, *, timeout: float | None = None, read_only: bool = False, local: bool = False
+        self,
+        request: Request,
+        *,
+        timeout: float | timedelta | None = None,
+        read_only: bool = False,
+        local: bool = False,
     ) -> Response:
         """Call the method.
 
@@ -67,7 +74,7 @@ class UnaryCall(Generic[Request, Response]):
             await self._channel.unary(
                 self.path,
                 request.SerializeToString(),
-                timeout,
+                None if timeout is None else in_seconds(timeout),
                 read_only=read_only or self.read_only,
                 local=local or self.local,
             )

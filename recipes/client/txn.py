@@ -18,6 +18,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes._base.models import Storable, to_value
 from recipes.client.keys import resolve, to_bytes
 from recipes.client.types import LeaseLike, lease_id_of
 
@@ -160,16 +161,19 @@ class Lease(_IntTarget):
 
 
 class Value(_Target):
-    """The key's value; a condition on the value of a missing key never holds."""
+    """The key's value; a condition on the value of a missing key never holds.
+
+    Servers compare bytes: a dict equals only one that was stored with its keys in the same order.
+    """
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.VALUE
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]
-        return Compare(self, "==", to_bytes(operand))  # type: ignore[arg-type]
+        return Compare(self, "==", to_value(operand))  # type: ignore[arg-type]
 
     def __ne__(self, operand: object) -> Compare:  # type: ignore[override]
-        return Compare(self, "!=", to_bytes(operand))  # type: ignore[arg-type]
+        return Compare(self, "!=", to_value(operand))  # type: ignore[arg-type]
 
     def __gt__(self, operand: str | bytes) -> Compare:
         return Compare(self, ">", to_bytes(operand))
@@ -184,13 +188,13 @@ class Put:
 
     Attributes:
         key: The key.
-        value: Its new value.
+        value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
         lease: What keeps the key alive; None for a key that stays.
         previous: Return what the key held before.
     """
 
     key: str | bytes
-    value: str | bytes
+    value: Storable
     lease: LeaseLike | None = None
     previous: bool = False
 
@@ -198,7 +202,7 @@ class Put:
         """Return the protocol's request."""
         return rpc_pb2.PutRequest(
             key=namespace + to_bytes(self.key),
-            value=to_bytes(self.value),
+            value=to_value(self.value),
             lease=lease_id_of(self.lease),
             prev_kv=self.previous,
         )

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Protocol, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._base.models import Model, parse_model
 from recipes.client.keys import to_text
 
 Json: TypeAlias = "str | int | float | bool | list[Json] | dict[str, Json] | None"
@@ -70,12 +71,20 @@ class KeyValue:
         """
         return self._raw.value.decode()
 
-    def json(self) -> Json:
-        """Return the value parsed as JSON.
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON; with a pydantic model or a dataclass, as one of these.
 
         Raises:
-            ValueError: it is not JSON.
+            ValueError: it is not JSON, or does not fit the model.
         """
+        if model is not None:
+            return parse_model(self._raw.value, model)
         parsed: Json = json.loads(self._raw.value)
         return parsed
 

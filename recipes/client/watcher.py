@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Self
 
 from kvserver.errors import Code
@@ -167,7 +168,7 @@ class Watcher(Reader):
         """Whether the connection is down at present; events come when it is back."""
         return self._queue.interrupted
 
-    async def next(self, timeout: float | None = None) -> WatchEvent:
+    async def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event.
 
         Args:

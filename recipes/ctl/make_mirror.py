@@ -18,6 +18,7 @@ from typing import TypeVar
 from kvserver.errors import TooManyRequestsError
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base.models import to_value
 from recipes.client.client import Client
 from recipes.client.tls import Tls
 from recipes.client.txn import Delete, Put
@@ -190,7 +191,11 @@ class Mirror:
         part: list[Operation] = []
         size = 0
         for operation in operations:
-            added = FRAMING_BYTES + len(operation.key) + (len(operation.value) if isinstance(operation, Put) else 0)
+            added = (
+                FRAMING_BYTES
+                + len(operation.key)
+                + (len(to_value(operation.value)) if isinstance(operation, Put) else 0)
+            )
             if part and (len(part) == self._operations_max or size + added > TXN_BYTES_MAX):
                 await self._write_once(part)
                 part, size = [], 0

@@ -8,6 +8,8 @@ from recipes.client import auth as source
 from recipes.sync.bridge import Face, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from recipes.client.auth import Access, Permission
 
 
@@ -25,19 +27,19 @@ class Auth(Face):
 
     _inner: source.Auth
 
-    def enable(self, *, timeout: float | None = None) -> None:
+    def enable(self, *, timeout: float | timedelta | None = None) -> None:
         """Let nobody in without a name from now on."""
         run(self._inner.enable(timeout=timeout))
 
-    def disable(self, *, timeout: float | None = None) -> None:
+    def disable(self, *, timeout: float | timedelta | None = None) -> None:
         """Let everybody in again."""
         run(self._inner.disable(timeout=timeout))
 
-    def enabled(self, *, timeout: float | None = None) -> bool:
+    def enabled(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether users have to authenticate."""
         return run(self._inner.enabled(timeout=timeout))
 
-    def add_user(self, name: str, password: str | None = None, *, timeout: float | None = None) -> None:
+    def add_user(self, name: str, password: str | None = None, *, timeout: float | timedelta | None = None) -> None:
         """Add a user.
 
         Args:
@@ -47,43 +49,43 @@ class Auth(Face):
         """
         run(self._inner.add_user(name, password, timeout=timeout))
 
-    def delete_user(self, name: str, *, timeout: float | None = None) -> None:
+    def delete_user(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a user."""
         run(self._inner.delete_user(name, timeout=timeout))
 
-    def change_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
+    def change_password(self, name: str, password: str, *, timeout: float | timedelta | None = None) -> None:
         """Give a user another password."""
         run(self._inner.change_password(name, password, timeout=timeout))
 
-    def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    def users(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the names of all users."""
         return run(self._inner.users(timeout=timeout))
 
-    def roles_of(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+    def roles_of(self, user: str, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the roles of a user."""
         return run(self._inner.roles_of(user, timeout=timeout))
 
-    def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    def grant_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
         """Give a user a role."""
         run(self._inner.grant_role(user, role, timeout=timeout))
 
-    def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+    def revoke_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
         """Take a role from a user."""
         run(self._inner.revoke_role(user, role, timeout=timeout))
 
-    def add_role(self, name: str, *, timeout: float | None = None) -> None:
+    def add_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Add a role."""
         run(self._inner.add_role(name, timeout=timeout))
 
-    def delete_role(self, name: str, *, timeout: float | None = None) -> None:
+    def delete_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a role, and take it from everybody who has it."""
         run(self._inner.delete_role(name, timeout=timeout))
 
-    def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+    def roles(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
         """Return the names of all roles."""
         return run(self._inner.roles(timeout=timeout))
 
-    def permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+    def permissions(self, role: str, *, timeout: float | timedelta | None = None) -> tuple[Permission, ...]:
         """Return what a role may do."""
         return run(self._inner.permissions(role, timeout=timeout))
 
@@ -96,7 +98,7 @@ class Auth(Face):
         prefix: bool = False,
         range_end: str | bytes | None = None,
         from_key: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Let a role read or write keys.
 
@@ -123,7 +125,7 @@ class Auth(Face):
         prefix: bool = False,
         range_end: str | bytes | None = None,
         from_key: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Take back what was granted on exactly these keys; the arguments are those of :meth:`grant_permission`."""
         run(

@@ -11,8 +11,10 @@ from recipes.sync.bridge import Face, Stream, call, enter, leave, run, wrap
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Mapping, Sequence
+    from datetime import timedelta
     from types import TracebackType
 
+    from recipes._base.models import Storable
     from recipes.client.endpoints import Endpoint
     from recipes.client.tls import Tls
     from recipes.client.txn import Compare, Operation, SortBy
@@ -53,14 +55,13 @@ class Client(Face):
         endpoints: str | Sequence[str] = "127.0.0.1:2379",
         *,
         namespace: str | bytes = "",
-        timeout: float = 5.0,
-        dial_timeout: float = 2.0,
+        timeout: float | timedelta = 5.0,
+        dial_timeout: float | timedelta = 2.0,
         tls: Tls | ssl.SSLContext | None = None,
         user: str | None = None,
         password: str = "",
     ) -> None:
-        self._inner = call(
-            source.Client,
+        self._inner = source.Client(
             endpoints,
             namespace=namespace,
             timeout=timeout,
@@ -72,7 +73,11 @@ class Client(Face):
 
     @classmethod
     def from_env(
-        cls, environ: Mapping[str, str] | None = None, *, namespace: str | bytes = "", timeout: float | None = None
+        cls,
+        environ: Mapping[str, str] | None = None,
+        *,
+        namespace: str | bytes = "",
+        timeout: float | timedelta | None = None,
     ) -> Client:
         """Return a client for the servers that the environment names, as for etcdctl and ``kvctl``.
 
@@ -128,7 +133,12 @@ class Client(Face):
         return cast("Client", self._wrap(call(self._inner.namespaced, prefix)))
 
     def get(
-        self, key: str | bytes, *, revision: int = 0, serializable: bool = False, timeout: float | None = None
+        self,
+        key: str | bytes,
+        *,
+        revision: int = 0,
+        serializable: bool = False,
+        timeout: float | timedelta | None = None,
     ) -> KeyValue | None:
         """Read one key.
 
@@ -166,7 +176,7 @@ class Client(Face):
         max_mod_revision: int = 0,
         min_create_revision: int = 0,
         max_create_revision: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> RangeResult:
         """Read a range of keys in one answer; the arguments are those of :class:`~recipes.client.txn.Get`.
 
@@ -194,7 +204,12 @@ class Client(Face):
         )
 
     def scan(
-        self, prefix: str | bytes, *, revision: int = 0, page_keys: int = PAGE_KEYS, timeout: float | None = None
+        self,
+        prefix: str | bytes,
+        *,
+        revision: int = 0,
+        page_keys: int = PAGE_KEYS,
+        timeout: float | timedelta | None = None,
     ) -> Stream[KeyValue]:
         """Iterate over all keys below a prefix in key order, as of one revision, a page a call.
 
@@ -212,17 +227,17 @@ class Client(Face):
     def put(
         self,
         key: str | bytes,
-        value: str | bytes,
+        value: Storable,
         *,
         lease: LeaseLike | None = None,
         previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> PutResult:
         """Write one key.
 
         Args:
             key: The key.
-            value: Its new value.
+            value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
             lease: What keeps the key alive: a lease id or a session; None for a key that stays.
             previous: Return what the key held before.
             timeout: Deadline in seconds.
@@ -241,7 +256,7 @@ class Client(Face):
         range_end: str | bytes | None = None,
         from_key: bool = False,
         previous: bool = False,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> DeleteResult:
         """Delete a key or a range; the arguments are those of :class:`~recipes.client.txn.Delete`.
 
@@ -260,7 +275,7 @@ class Client(Face):
         then: Sequence[Operation] = (),
         otherwise: Sequence[Operation] = (),
         *,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> TxnResult:
         """Check conditions, and run operations that depend on the outcome, as one step.
 
@@ -284,7 +299,7 @@ class Client(Face):
         """
         return run(self._inner.txn(when, then, otherwise, timeout=timeout))
 
-    def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+    def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:
         """Forget history below ``revision``; for the whole store, whatever the namespace.
 
         Args:
@@ -348,7 +363,7 @@ class Client(Face):
             ),
         )
 
-    def grant_lease(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> int:
+    def grant_lease(self, ttl: int | timedelta, *, lease_id: int = 0, timeout: float | timedelta | None = None) -> int:
         """Make a lease that nobody keeps alive; see :class:`~recipes.session.Session` for one that is.
 
         Args:
@@ -361,7 +376,7 @@ class Client(Face):
         """
         return run(self._inner.grant_lease(ttl, lease_id=lease_id, timeout=timeout))
 
-    def revoke_lease(self, lease: LeaseLike, *, timeout: float | None = None) -> None:
+    def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
         """End a lease now; its keys are deleted.
 
         Raises:
@@ -369,7 +384,7 @@ class Client(Face):
         """
         run(self._inner.revoke_lease(lease, timeout=timeout))
 
-    def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | None = None) -> int:
+    def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Renew a lease once.
 
         Returns:
@@ -380,7 +395,7 @@ class Client(Face):
         """
         return run(self._inner.keep_lease_alive(lease, timeout=timeout))
 
-    def lease_ttl(self, lease: LeaseLike, *, timeout: float | None = None) -> int:
+    def lease_ttl(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Return the seconds a lease has left.
 
         Raises:
@@ -388,7 +403,7 @@ class Client(Face):
         """
         return run(self._inner.lease_ttl(lease, timeout=timeout))
 
-    def leases(self, *, timeout: float | None = None) -> tuple[int, ...]:
+    def leases(self, *, timeout: float | timedelta | None = None) -> tuple[int, ...]:
         """Return the ids of all leases of the store."""
         return run(self._inner.leases(timeout=timeout))
 

@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import timedelta
 
     from recipes.client.cluster import Member
 
@@ -22,12 +23,12 @@ class Cluster(Face):
 
     _inner: source.Cluster
 
-    def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
+    def members(self, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
         """Return the members."""
         return run(self._inner.members(timeout=timeout))
 
     def add_member(
-        self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | None = None
+        self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | timedelta | None = None
     ) -> Member:
         """Add a member; start it afterwards, with ``--initial-cluster-state existing``.
 
@@ -41,16 +42,16 @@ class Cluster(Face):
         """
         return run(self._inner.add_member(peer_urls, learner=learner, timeout=timeout))
 
-    def remove_member(self, member: int | Member, *, timeout: float | None = None) -> tuple[Member, ...]:
+    def remove_member(self, member: int | Member, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
         """Remove a member for good, and return the members that are left."""
         return run(self._inner.remove_member(member, timeout=timeout))
 
     def update_member(
-        self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | None = None
+        self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
         """Change where the others reach a member, and return the members."""
         return run(self._inner.update_member(member, peer_urls, timeout=timeout))
 
-    def promote_member(self, member: int | Member, *, timeout: float | None = None) -> tuple[Member, ...]:
+    def promote_member(self, member: int | Member, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
         """Give a learner that has caught up its vote, and return the members."""
         return run(self._inner.promote_member(member, timeout=timeout))

@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, run
 
 if TYPE_CHECKING:
     import os
+    from datetime import timedelta
 
     from recipes.client.cluster import Member
     from recipes.client.maintenance import Alarm, KvHash, MemberStatus
@@ -19,15 +20,17 @@ class Maintenance(Face):
 
     _inner: source.Maintenance
 
-    def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> MemberStatus:
+    def status(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> MemberStatus:
         """Return the state of a member."""
         return run(self._inner.status(endpoint, timeout=timeout))
 
-    def defragment(self, endpoint: str | None = None, *, timeout: float | None = None) -> None:
+    def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
         """Give free space in a member's data back to the disk. The member may not answer others meanwhile."""
         run(self._inner.defragment(endpoint, timeout=timeout))
 
-    def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: float | None = None) -> KvHash:
+    def hash_kv(
+        self, endpoint: str | None = None, *, revision: int = 0, timeout: float | timedelta | None = None
+    ) -> KvHash:
         """Return a member's hash over its key-values, to compare members with.
 
         Args:
@@ -56,15 +59,15 @@ class Maintenance(Face):
         """
         return run(self._inner.save_snapshot(path, endpoint))
 
-    def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+    def alarms(self, *, timeout: float | timedelta | None = None) -> tuple[Alarm, ...]:
         """Return the alarms that are on."""
         return run(self._inner.alarms(timeout=timeout))
 
-    def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+    def disarm(self, alarm: Alarm, *, timeout: float | timedelta | None = None) -> None:
         """Switch an alarm off, after its cause was removed."""
         run(self._inner.disarm(alarm, timeout=timeout))
 
-    def move_leader(self, member: int | Member, *, timeout: float | None = None) -> None:
+    def move_leader(self, member: int | Member, *, timeout: float | timedelta | None = None) -> None:
         """Have another member lead.
 
         Only the leader can do that; it is looked for among the client's endpoints.

@@ -8,6 +8,7 @@ from recipes.client import watcher as source
 from recipes.sync.bridge import Face, advance, call, enter, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.client.types import WatchEvent
@@ -43,7 +44,7 @@ class Watcher(Face):
         """Whether the connection is down at present; events come when it is back."""
         return call(lambda: self._inner.interrupted)
 
-    def next(self, timeout: float | None = None) -> WatchEvent:
+    def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event.
 
         Args:
