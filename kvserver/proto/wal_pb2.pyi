@@ -45,20 +45,96 @@ Global___Record: _TypeAlias = Record  # noqa: Y015
 class Entry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    TYPE_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    Type: _builtins.int
     Term: _builtins.int
     Index: _builtins.int
+    Data: _builtins.bytes
     def __init__(
         self,
         *,
+        Type: _builtins.int = ...,
         Term: _builtins.int = ...,
         Index: _builtins.int = ...,
+        Data: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["Index", b"Index", "Term", b"Term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["Data", b"Data", "Index", b"Index", "Term", b"Term", "Type", b"Type"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Entry: _TypeAlias = Entry  # noqa: Y015
+
+@_typing.final
+class Request(_message.Message):
+    """The data of an entry, with the requests that write neither keys nor users. All others are unknown fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    V2_FIELD_NUMBER: _builtins.int
+    RANGE_FIELD_NUMBER: _builtins.int
+    COMPACTION_FIELD_NUMBER: _builtins.int
+    LEASE_GRANT_FIELD_NUMBER: _builtins.int
+    LEASE_REVOKE_FIELD_NUMBER: _builtins.int
+    ALARM_FIELD_NUMBER: _builtins.int
+    LEASE_CHECKPOINT_FIELD_NUMBER: _builtins.int
+    HEADER_FIELD_NUMBER: _builtins.int
+    AUTHENTICATE_FIELD_NUMBER: _builtins.int
+    AUTH_STATUS_FIELD_NUMBER: _builtins.int
+    AUTH_USER_GET_FIELD_NUMBER: _builtins.int
+    AUTH_USER_LIST_FIELD_NUMBER: _builtins.int
+    AUTH_ROLE_LIST_FIELD_NUMBER: _builtins.int
+    AUTH_ROLE_GET_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_SET_FIELD_NUMBER: _builtins.int
+    CLUSTER_MEMBER_ATTR_SET_FIELD_NUMBER: _builtins.int
+    ID: _builtins.int
+    v2: _builtins.bytes
+    """or the method of a bare request of version 2, whose other fields mean something else"""
+    range: _builtins.bytes
+    compaction: _builtins.bytes
+    lease_grant: _builtins.bytes
+    lease_revoke: _builtins.bytes
+    alarm: _builtins.bytes
+    lease_checkpoint: _builtins.bytes
+    header: _builtins.bytes
+    authenticate: _builtins.bytes
+    auth_status: _builtins.bytes
+    auth_user_get: _builtins.bytes
+    auth_user_list: _builtins.bytes
+    auth_role_list: _builtins.bytes
+    auth_role_get: _builtins.bytes
+    cluster_version_set: _builtins.bytes
+    cluster_member_attr_set: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        ID: _builtins.int = ...,
+        v2: _builtins.bytes = ...,
+        range: _builtins.bytes = ...,
+        compaction: _builtins.bytes = ...,
+        lease_grant: _builtins.bytes = ...,
+        lease_revoke: _builtins.bytes = ...,
+        alarm: _builtins.bytes = ...,
+        lease_checkpoint: _builtins.bytes = ...,
+        header: _builtins.bytes = ...,
+        authenticate: _builtins.bytes = ...,
+        auth_status: _builtins.bytes = ...,
+        auth_user_get: _builtins.bytes = ...,
+        auth_user_list: _builtins.bytes = ...,
+        auth_role_list: _builtins.bytes = ...,
+        auth_role_get: _builtins.bytes = ...,
+        cluster_version_set: _builtins.bytes = ...,
+        cluster_member_attr_set: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "alarm", b"alarm", "auth_role_get", b"auth_role_get", "auth_role_list", b"auth_role_list", "auth_status", b"auth_status", "auth_user_get", b"auth_user_get", "auth_user_list", b"auth_user_list", "authenticate", b"authenticate", "cluster_member_attr_set", b"cluster_member_attr_set", "cluster_version_set", b"cluster_version_set", "compaction", b"compaction", "header", b"header", "lease_checkpoint", b"lease_checkpoint", "lease_grant", b"lease_grant", "lease_revoke", b"lease_revoke", "range", b"range", "v2", b"v2"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Request: _TypeAlias = Request  # noqa: Y015

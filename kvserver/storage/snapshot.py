@@ -311,13 +311,21 @@ class Snapshotter:
         Raises:
             StorageFailedError: the disk refused.
         """
+        self.rename(info, BROKEN_SUFFIX)
+        log.error("set aside a damaged snapshot as %s%s: %s", info.name, BROKEN_SUFFIX, reason)
+
+    def rename(self, info: SnapshotInfo, suffix: str) -> None:
+        """Adds a suffix to a snapshot's name, durably; it is not listed from then on.
+
+        Raises:
+            StorageFailedError: the disk refused.
+        """
         path = join(self.directory, info.name)
         try:
-            self._fs.rename(path, path + BROKEN_SUFFIX)
+            self._fs.rename(path, path + suffix)
             self._fs.fsync_dir(self.directory)
         except OSError as error:
-            raise StorageFailedError(f"{path}: cannot set the damaged snapshot aside: {error}") from error
-        log.error("set aside a damaged snapshot as %s%s: %s", info.name, BROKEN_SUFFIX, reason)
+            raise StorageFailedError(f"{path}: cannot set the snapshot aside: {error}") from error
 
     def prune(self, needed: Callable[[SnapshotInfo], bool]) -> Sequence[SnapshotInfo]:
         """Removes snapshots. Errors of the disk are logged: an old file too many does no harm.

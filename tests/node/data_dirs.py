@@ -1,11 +1,11 @@
-"""Makes a data directory to keep: ``python -m tests.node.data_dirs NAME``, for the version it is run with.
+"""Makes a data directory to keep: ``python -m tests.node.data_dirs NAME COMMIT``, by the node of that commit.
 
-Members of later releases have to open what earlier releases wrote (``test_data_dirs.py``). So each release that changes
+Later releases have to open what earlier releases wrote (``test_old_data_dirs.py``). So each release that changes
 a format adds a directory: ``data_dirs/NAME.tar.xz``, with ``contents.json``, which says what the member's clients saw.
 
 The member was one of three. Some clients wrote through another member; a snapshot was saved, and more was written; the
 two others were removed. So the directory holds versions, deletions, a compaction, leases with keys, an alarm, removed
-members, and records of every type but the installation of another member's snapshot.
+members, a user, and records of every type but the installation of another member's snapshot.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import grpc
 from google.protobuf.json_format import MessageToDict
 
 from kvserver.proto import rpc_pb2 as pb
+from tests.released.checkout import server
 from tests.support.clusters import ClusterProcesses
 
 DIRECTORY = Path(__file__).parent / "data_dirs"
@@ -74,7 +75,9 @@ def contents(api: Api) -> dict[str, Any]:
         leases[lease.ID] = [left.grantedTTL, [key.decode() for key in left.keys]]
     alarms = api("Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.GET), pb.AlarmResponse).alarms
     members = api("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse).members
+    users = api("Auth/UserList", pb.AuthUserListRequest(), pb.AuthUserListResponse).users
     return {
+        **({"users": list(users)} if users else {}),
         "cluster_id": status.header.cluster_id,
         "member_id": status.header.member_id,
         "hash": hashed.hash,
@@ -88,10 +91,10 @@ def contents(api: Api) -> dict[str, Any]:
 
 def main() -> None:
     """Make one."""
-    (name,) = sys.argv[1:]
+    name, commit = sys.argv[1:]
     rng = Random(0)
     DIRECTORY.mkdir(exist_ok=True)
-    with ClusterProcesses(size=3) as cluster:
+    with ClusterProcesses(server(commit), size=3) as cluster:
         member = cluster["m1"]
         api, other = Api(member.endpoint), Api(cluster["m2"].endpoint)
         for lease, ttl in LEASES.items():
@@ -101,6 +104,7 @@ def main() -> None:
         removed = [cluster[name].founding_id for name in ("m3", "m2")]
         for member_id in removed:
             api("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=member_id), pb.MemberRemoveResponse)
+        api("Auth/UserAdd", pb.AuthUserAddRequest(name="ada", password="secret"), pb.AuthUserAddResponse)
         api("KV/Compact", pb.CompactionRequest(revision=12, physical=True), pb.CompactionResponse)
         api("Maintenance/Defragment", pb.DefragmentRequest(), pb.DefragmentResponse)
         write(api, rng)

@@ -17,7 +17,13 @@ DATA = Path("/data")
 
 
 def start(fs: SimFileSystem) -> DataDir:
-    return open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2))
+    data_dir = open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2))
+    try:
+        data_dir.accept()
+    except StartupError:
+        close(data_dir)
+        raise
+    return data_dir
 
 
 def entries(first: int, last: int, term: int) -> list[tuple[int, bytes]]:

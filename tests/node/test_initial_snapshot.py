@@ -169,8 +169,9 @@ def test_a_file_without_a_checksum_is_taken_only_when_that_is_meant(tmp_path: Pa
     make(tmp_path, replace(snapshot, needs_digest=False))
 
 
-def test_the_log_may_lie_elsewhere(tmp_path: Path, snapshot: InitialSnapshot) -> None:
-    elsewhere = replace(config(tmp_path), wal_dir=str(tmp_path / "log"))
+@pytest.mark.parametrize("place", ["log", "made/a/log"])
+def test_the_log_may_lie_elsewhere(tmp_path: Path, snapshot: InitialSnapshot, place: str) -> None:
+    elsewhere = replace(config(tmp_path), wal_dir=str(tmp_path / place))
     make_data_dir(OsFileSystem(), elsewhere, snapshot)
     assert not (Path(elsewhere.data_dir) / "member" / "wal").exists()
     assembly = assemble(elsewhere, OsFileSystem(), system_rng())

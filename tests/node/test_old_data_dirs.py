@@ -55,6 +55,8 @@ class Opened(Member):
 
     def call(self, path: str, request: Any, response: Any) -> Any:
         """Make a call as ``data_dirs.Api`` does."""
+        if path == "Auth/UserList":
+            return response(users=[user.name.decode() for user in self.machine.auth.dump().users])
         answers: list[Any] = []
         method = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", path.split("/")[1]).lower()
         getattr(self.service, method)(request, answers.append)

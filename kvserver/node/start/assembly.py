@@ -94,6 +94,7 @@ def _build_engine(
         machine.restore(data_dir.snapshot.chunks, str(config.data_path))
         log.info("restored the state at index %d", machine.applied_index)
     founding.check_place(config, identity.member_id, _members_known(machine, data_dir))
+    data_dir.accept()
     if config.force_new_cluster:
         force_new_cluster(data_dir, machine.conf_state)
     committed = max(0, data_dir.hard_state.commit - machine.applied_index - config.snapshot_catchup_entries)

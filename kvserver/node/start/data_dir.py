@@ -6,6 +6,7 @@ Layout, below the data directory (0700)::
     member/wal/*.wal       the write-ahead log (``--wal-dir`` puts it elsewhere)
     member/wal/lock        held too: another node may have been given this log with a data directory of its own
     member/snap/*.snap     the newest snapshots of the state
+    member/pair-*          empty, and in the log's directory too: the two belong together (``pairing``)
 
 Reading back: the newest snapshot whose marker is in the log and whose file verifies, then every record of the log in
 order. A later record of entries overwrites earlier ones from its first index on, as Raft does when leaders change.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,12 +27,16 @@ from kvserver.errors import DataDirError
 from kvserver.node.core import formats
 from kvserver.node.core.membership import Member
 from kvserver.node.start.founding import Identity
+from kvserver.node.start.pairing import Pairing
 from kvserver.raft import Entry, HardState
 from kvserver.storage import FileSystem, Lock, Position, SnapshotInfo, Snapshotter, Wal
 
 log = logging.getLogger(__name__)
 
 FORMAT = 1
+
+UNKNOWN_SUFFIX = ".unknown"
+"""Of a snapshot that is kept for the operator, since it may be that of another log."""
 
 
 def encode_identity(identity: Identity) -> bytes:
@@ -81,6 +87,28 @@ class DataDir:
     entries: list[Entry]
     snapshot: SnapshotRef | None
     segment_positions: list[tuple[int, Position]]
+    pairing: Pairing
+    markers: set[tuple[int, int]]
+    """Index and term of the snapshots that the log knows."""
+
+    def accept(self) -> None:
+        """Remove needless snapshots and pair the directory with its log, once nothing speaks against the start.
+
+        Raises:
+            StartupError: the disk refused.
+        """
+        snapshots = self.snapshotter.list()
+        known = [info for info in snapshots if (info.index, info.term) in self.markers]
+        try:
+            if not known and not self.pairing.is_certain:
+                for info in snapshots:
+                    self.snapshotter.rename(info, UNKNOWN_SUFFIX)
+                    log.warning("set aside a snapshot that the log does not know as %s%s", info.name, UNKNOWN_SUFFIX)
+            self.pairing.confirm()
+        except OSError as error:
+            raise DataDirError(f"{self.wal.directory}: cannot be paired with its data directory: {error}") from error
+        # A snapshot without a marker never counted; left there, it would take the place of one that does.
+        self.snapshotter.prune(known[: limits.SNAPSHOTS_KEPT].__contains__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +126,7 @@ def has_log(fs: FileSystem, wal_path: Path) -> bool:
 
 
 def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callable[[Snapshotter], Identity]) -> DataDir:
-    """Open a member's directory, or create it.
+    """Open a member's directory, or create it. :meth:`DataDir.accept` follows before anything is written.
 
     Args:
         fs: the file system.
@@ -109,45 +137,41 @@ def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callab
 
     Raises:
         ConfigError: what ``found`` raises.
-        DataDirError: it is locked, foreign, or damaged; the message names the file and says what to do.
+        DataDirError: it is locked, foreign, damaged, or not the log's; names the file and says what to do.
     """
     member_path = data_path / "member"
     snap_path = member_path / "snap"
     try:
-        for path in (data_path, member_path, snap_path):
+        for path in (data_path, member_path):
             fs.mkdir(str(path))
         lock: Lock = fs.lock(str(member_path / "lock"))
     except OSError as error:
         raise DataDirError(f"{data_path}: cannot be used as --data-dir: {_reason(error)}") from error
     try:
         _refuse_foreign(fs, snap_path)
+        pairing = Pairing(fs, data_path, wal_path)
+        if not has_log(fs, wal_path):
+            pairing.check_without_log()  # before the lock, which makes files where a disk may have to be mounted
         lock = _with_log(fs, lock, str(wal_path))
-        snapshotter = Snapshotter(fs, str(snap_path))
-        if not Wal.exists(fs, str(wal_path)):
-            if snapshotter.list():
-                raise DataDirError(
-                    f"{snap_path} holds snapshots but {wal_path} holds no log: if the log is elsewhere give --wal-dir; "
-                    "if it is lost, restore a snapshot into a new directory"
-                )
-            fresh = found(snapshotter)
-            wal = Wal.create(fs, str(wal_path), encode_identity(fresh))
-            for _ in wal.replay():
-                raise DataDirError(f"{wal_path}: a log that was created just now has records")
-            if fresh.snapshot is not None:
-                # The log's head says the same; these records are for the release before, which does not look there.
-                state = HardState(fresh.snapshot[1], 0, fresh.snapshot[0])
-                marker = formats.encode_marker(*fresh.snapshot)
-                wal.write([(formats.HARD_STATE, formats.encode_hard_state(state)), (formats.SNAPSHOT_MARKER, marker)])
-                wal.close()
-                return _read_back(fs, lock, str(wal_path), snapshotter)
-            return DataDir(lock, wal, snapshotter, fresh, HardState(0, 0, 0), [], None, [])
-        return _read_back(fs, lock, str(wal_path), snapshotter)
+        if not has_log(fs, wal_path):
+            pairing.begin()
+            _create_log(fs, str(wal_path), found(Snapshotter(fs, str(snap_path))))
+        return _read_back(fs, lock, str(wal_path), str(snap_path), pairing)
     except OSError as error:
         lock.release()
         raise DataDirError(f"{data_path}: the member's files cannot be read or written: {error}") from error
     except BaseException:
         lock.release()
         raise
+
+
+def _create_log(fs: FileSystem, wal_path: str, identity: Identity) -> None:
+    with closing(Wal.create(fs, wal_path, encode_identity(identity))) as wal:
+        if identity.snapshot is not None:
+            # The log's head says the same; these records are for 0.1.0, which does not look there.
+            state = HardState(identity.snapshot[1], 0, identity.snapshot[0])
+            marker = formats.encode_marker(*identity.snapshot)
+            wal.write([(formats.HARD_STATE, formats.encode_hard_state(state)), (formats.SNAPSHOT_MARKER, marker)])
 
 
 class _Locks:
@@ -177,7 +201,7 @@ def _reason(error: OSError) -> str:
 
 
 def _refuse_foreign(fs: FileSystem, snap_path: Path) -> None:
-    if "db" in fs.listdir(str(snap_path)):
+    if fs.is_dir(str(snap_path)) and "db" in fs.listdir(str(snap_path)):
         database = snap_path / "db"
         raise DataDirError(
             f"{database}: this is the data directory of an etcd. To take its data over, stop that etcd, run 'kvctl "
@@ -185,10 +209,12 @@ def _refuse_foreign(fs: FileSystem, snap_path: Path) -> None:
         )
 
 
-def _read_back(fs: FileSystem, lock: Lock, wal_path: str, snapshotter: Snapshotter) -> DataDir:
+def _read_back(fs: FileSystem, lock: Lock, wal_path: str, snap_path: str, pairing: Pairing) -> DataDir:
     wal = Wal.open(fs, wal_path)
     try:
-        return _replay(lock, wal, snapshotter)
+        identity = decode_identity(wal.metadata, wal_path)
+        pairing.check(wal.metadata, identity.cluster_id)
+        return _replay(lock, wal, Snapshotter(fs, snap_path), identity, pairing)
     except formats.RecordError as error:
         wal.close()
         raise DataDirError(f"{wal_path}: {error}: it is foreign, or a newer version wrote it") from error
@@ -197,9 +223,8 @@ def _read_back(fs: FileSystem, lock: Lock, wal_path: str, snapshotter: Snapshott
         raise
 
 
-def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter) -> DataDir:
+def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, pairing: Pairing) -> DataDir:
     wal_path = wal.directory
-    identity = decode_identity(wal.metadata, wal_path)
     hard_state = HardState(0, 0, 0)
     batches = _Batches(wal_path)
     markers = set() if identity.snapshot is None else {identity.snapshot}
@@ -234,9 +259,6 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter) -> DataDir:
         raise DataDirError(
             f"{wal_path}: the log begins at entry {begins}, but {reach}; restore a snapshot into a new directory"
         )
-    # A snapshot without a marker never counted; left there, it would take the place of one that does.
-    kept = [info for info in snapshotter.list() if counts(info)][: limits.SNAPSHOTS_KEPT]
-    snapshotter.prune(kept.__contains__)
     entries = batches.entries_after(snapshot.index if snapshot else 0)
     last_term = entries[-1].term if entries else (snapshot.term if snapshot else 0)
     last_index = entries[-1].index if entries else (snapshot.index if snapshot else 0)
@@ -248,7 +270,7 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter) -> DataDir:
         hard_state.vote if hard_state.term >= last_term else 0,
         max(floor, min(hard_state.commit, last_index)),
     )
-    return DataDir(lock, wal, snapshotter, identity, hard_state, entries, snapshot, positions)
+    return DataDir(lock, wal, snapshotter, identity, hard_state, entries, snapshot, positions, pairing, markers)
 
 
 class _Batches:

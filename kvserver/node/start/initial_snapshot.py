@@ -23,8 +23,9 @@ from typing import BinaryIO
 from kvserver.auth.store import AuthStore
 from kvserver.config import Config
 from kvserver.errors import DataDirError
+from kvserver.interop.buckets import Surroundings
 from kvserver.interop.contents import Contents
-from kvserver.interop.etcd_log import last_index
+from kvserver.interop.etcd_log import entries_after, first_missing_write
 from kvserver.interop.pages import DatabaseError
 from kvserver.interop.reader import Database
 from kvserver.node.core.membership import Member, Membership
@@ -129,23 +130,22 @@ class InitialSnapshot:
                 "stopped etcd, which 'kvctl snapshot restore --skip-hash-check' takes"
             )
         if not self.needs_digest:
-            self._check_log(contents.surroundings.index)
+            self._check_log(contents.surroundings)
         return contents
 
-    def _check_log(self, index: int) -> None:
-        """Refuse the database in a data directory whose log goes further: acknowledged writes would be missing."""
-        segments = sorted((Path(self.path).resolve().parent.parent / "wal").glob("*-*.wal"))
-        for path in reversed(segments if Path(self.path).name == "db" else []):
-            with path.open("rb") as segment:
-                last = last_index(segment, str(path))
-            if last > index:
-                raise DatabaseError(
-                    f"{self.path}: the database ends at entry {index}, the log beside it ({path}) at entry {last}: "
-                    "etcd was not stopped cleanly, and writes would be missing. Start that etcd again, and stop it by "
-                    "SIGTERM or take a snapshot with 'kvctl snapshot save'. A copy of the file is taken as it is"
-                )
-            if last:
-                return
+    def _check_log(self, state: Surroundings) -> None:
+        """Refuse the database in a data directory whose log has more writes: they may have been acknowledged."""
+        if Path(self.path).name != "db":
+            return
+        directory = Path(self.path).resolve().parent.parent / "wal"
+        missing = first_missing_write(entries_after(directory, state.index), {lease for lease, _ in state.leases})
+        if missing is not None:
+            raise DatabaseError(
+                f"{self.path}: the database ends at entry {state.index}, the log beside it ({directory}) has a write "
+                f"at entry {missing}: etcd was not stopped cleanly, and writes would be missing; or it is etcd 3.4 or "
+                "older, and its last writes changed no key. Start that etcd again, and take a snapshot with 'kvctl "
+                "snapshot save', or put any key and stop it by SIGTERM. A copy of the file is taken as it is"
+            )
 
 
 def counted(chunks: Iterator[bytes], total: int, progress: Progress) -> Iterator[bytes]:
@@ -194,10 +194,11 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
     """
     data_path, wal_path = config.data_path, config.wal_path
     unfinished = {data_path: data_path.with_name(data_path.name + UNFINISHED_SUFFIX)}
-    if config.wal_dir:
-        unfinished[wal_path] = wal_path.with_name(wal_path.name + UNFINISHED_SUFFIX)
     part = unfinished[data_path]
-    wal_part = unfinished.get(wal_path, part / "member" / "wal")
+    if wal_path.resolve().is_relative_to(data_path.resolve()):
+        wal_part = part / wal_path.resolve().relative_to(data_path.resolve())
+    else:
+        wal_part = unfinished[wal_path] = wal_path.with_name(wal_path.name + UNFINISHED_SUFFIX)
     if part.exists():
         fs.lock(str(part / "member" / "lock")).release()  # it may be another restore's that is not done yet
     try:
@@ -206,6 +207,7 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         data_dir = open_data_dir(fs, part, wal_part, partial(snapshot.found, config, None))
         data_dir.wal.close()
         try:
+            data_dir.accept()
             for path, made in reversed(unfinished.items()):
                 made.rename(path)
                 fs.fsync_dir(str(path.parent))

@@ -1,0 +1,159 @@
+"""A data directory is used with its own log and no other, whichever release wrote the two."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvserver.config import Config
+from kvserver.errors import ConfigError, DataDirError
+from kvserver.node.start.assembly import assemble
+from kvserver.node.start.initial_snapshot import InitialSnapshot, make_data_dir
+from kvserver.storage import OsFileSystem
+from tests.interop.stores import file_of, store_of
+from tests.support.member import Member
+from tests.support.simfs import Image, SimFileSystem, crash_points
+
+either_release = pytest.mark.parametrize("marked", [True, False], ids=["this release", "an earlier one"])
+
+
+@pytest.fixture(autouse=True)
+def _beside_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("backup.db").write_bytes(file_of(store_of([("put", b"orders", b"many")])))
+
+
+def start(data: str, wal: str = "", *, marked: bool = True, **flags: Any) -> str:
+    """Open a member's directories and close them; return their mark."""
+    data_dir = assemble(Config(data_dir=data, wal_dir=wal, **flags), OsFileSystem(), Random(0)).data_dir
+    data_dir.wal.close()
+    data_dir.lock.release()
+    if not marked:
+        for path in Path().rglob(data_dir.pairing.mark):
+            path.unlink()
+    return data_dir.pairing.mark
+
+
+def refused(data: str, wal: str, reason: str, **flags: Any) -> None:
+    """Check that a start is refused, again too, that both places are named and that no file comes or goes."""
+
+    def files() -> set[Path]:
+        return {path for path in Path().rglob("*") if path.is_file() and path.name != "lock"}
+
+    before = files()
+    for _ in range(2):
+        with pytest.raises(DataDirError, match=reason) as caught:
+            start(data, wal, **flags)
+        assert f"--data-dir={data}" in str(caught.value)
+        assert (wal or f"{data}/member/wal") in str(caught.value)
+    assert files() == before
+
+
+@either_release
+@pytest.mark.parametrize("own", ["", "disk2"])
+def test_a_restored_directory_is_refused_the_old_log(marked: bool, own: str) -> None:
+    start("old", "disk", marked=marked)
+    start("new", own, marked=marked, initial_snapshot="backup.db")
+    refused("new", "disk", "the snapshot is of cluster")
+    assert start("new", own) != start("old", "disk")
+
+
+@either_release
+def test_a_backup_that_is_restored_again_is_refused_the_log_of_the_first_time(marked: bool) -> None:
+    start("old", "disk", marked=marked, initial_snapshot="backup.db")
+    make_data_dir(OsFileSystem(), Config(data_dir="new"), InitialSnapshot("backup.db"))
+    refused("new", "disk", "was used with another")
+
+
+@either_release
+def test_an_initial_snapshot_is_not_passed_over_for_an_old_log(marked: bool) -> None:
+    start("old", "disk", marked=marked)
+    refused("new", "disk", "the data directory is new", initial_snapshot="backup.db")
+
+
+@either_release
+@pytest.mark.parametrize("given", ["disk", "disk/below", ""])
+def test_a_member_does_not_begin_anew_when_its_log_is_away(marked: bool, given: str) -> None:
+    start("data", "disk", marked=marked)
+    Path("disk").rename("moved")
+    Path("disk").mkdir()
+    refused("data", given, "holds no log")
+    assert not any(Path("disk").iterdir())
+    start("data", "moved")
+
+
+@either_release
+def test_a_log_can_be_copied_to_another_disk_and_the_old_one_is_refused_from_then_on(marked: bool) -> None:
+    start("data", marked=marked)
+    refused("data", "disk", "has one of its own")
+    shutil.copytree("data/member/wal", "disk")
+    start("data", "disk")
+    refused("data", "", "went on with a copy")
+
+
+def test_a_log_may_have_two_names() -> None:
+    mark = start("data")
+    Path("link").symlink_to("data/member/wal")
+    assert start("data", "link") == start("data") == mark
+
+
+def test_members_with_equal_flags_are_told_apart() -> None:
+    start("one", "disk1")
+    start("two", "disk2")
+    refused("one", "disk2", "the log was used with another data directory")
+
+
+def test_an_unmarked_directory_with_a_log_is_refused_that_of_another_member() -> None:
+    start("one", marked=False)
+    start("two", "disk", marked=False, initial_cluster_token="other")
+    refused("one", "disk", "the log of another member")
+
+
+def test_a_snapshot_that_may_be_of_another_log_is_kept() -> None:
+    fs = SimFileSystem()
+    member = Member(fs, Config(data_dir="/one", wal_dir="/disk1"))
+    member.settle()
+    member.engine.request_snapshot(lambda result: None)
+    member.settle()
+    Member(fs, Config(data_dir="/two", wal_dir="/disk2"))
+    (name,) = fs.listdir("/one/member/snap")
+    fs = SimFileSystem(unmarked(fs.image()))
+    Member(fs, Config(data_dir="/one", wal_dir="/disk2"))
+    assert fs.listdir("/one/member/snap") == [f"{name}.unknown"]
+
+
+def test_a_first_start_that_failed_does_not_stand_in_the_way() -> None:
+    with pytest.raises(ConfigError, match="cannot fetch cluster info"):
+        start("data", "disk", initial_cluster_state="existing")
+    start("data", "disk2")
+
+
+def test_a_member_that_was_wiped_begins_anew() -> None:
+    mark = start("data", "disk")
+    shutil.rmtree("data")
+    next(Path("disk").glob("*.wal")).unlink()
+    assert start("data", "disk") != mark
+
+
+def unmarked(image: Image) -> Image:
+    return Image({path: content for path, content in image.files.items() if "/pair-" not in path}, image.directories)
+
+
+@pytest.mark.parametrize("wal", ["", "/disk"])
+@pytest.mark.parametrize("upgrade", [False, True], ids=["first start", "upgrade"])
+def test_a_power_loss_at_any_step_leaves_what_starts(wal: str, upgrade: bool) -> None:
+    config = Config(data_dir="/data", wal_dir=wal)
+    before = unmarked(Member(SimFileSystem(), config).fs.image()) if upgrade else None
+    fs = SimFileSystem(before, record=True)
+    Member(fs, config, started=False)
+    seen = set()
+    for _, image in crash_points(fs.journal, before):
+        seen.add(sum("/pair-" in path for path in image.files))
+        after = Member(SimFileSystem(image), config, started=False).fs.disk.after([])
+        of_data, of_log = (Path(path).name for path in after.files if "/pair-" in path)
+        assert of_data == of_log
+    assert seen == {0, 1, 2}
