@@ -1,8 +1,11 @@
 """Scheduled backups: every so often the member's state goes to a file, is read back and checked, and the oldest go.
 
 A backup gets its name when it is whole, on disk, and was read back from there with the checksum it should have. Only
-then is an old one removed, so a disk that is full or fails never costs a good backup. Files of other members in the
-same directory, and files that somebody put there, are left alone.
+then is an old one removed, so a disk that is full or fails never costs a good backup.
+
+Names are ``<member>-<time>-<owner>-<number>.db``. Members of two clusters may have one name and the same ids, and a
+clock may have been wrong. So the owner, which is drawn for each data directory, says whose a file is, and the number
+which one is older. All other files are left alone, also those of releases up to 0.2.0, which name no owner.
 """
 
 from __future__ import annotations
@@ -12,18 +15,20 @@ import errno
 import logging
 import os
 import re
+import tempfile
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
-from kvserver.errors import KvError
+from kvserver.errors import ConfigError, KvError
 from kvserver.interop.contents import Contents
 from kvserver.interop.pages import DatabaseError
 from kvserver.limits import BACKUP_RETRY_SECONDS
 from kvserver.metrics import Value
+from kvserver.storage import OsFileSystem
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +38,34 @@ PART_SUFFIX = ".part"
 Snapshot = Callable[[], AsyncGenerator[tuple[bytes, int], None]]
 """Takes a snapshot; yields its pieces, each with what is still to come."""
 
+_LASTING = (errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENOENT)
+"""Errors of a folder that is set up wrongly. A full or failing disk for backups must not keep a member from serving."""
+
+
+def check_directory(directory: Path) -> None:
+    """Make the folder if it is missing, and try to make a file in it.
+
+    Raises:
+        ConfigError: no backup could ever be written there.
+    """
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        said = f"--backup-dir={directory} cannot be written: {(error.strerror or str(error)).lower()}"
+        if error.errno in _LASTING:
+            raise ConfigError(
+                f"{said}; make it a folder of the user who runs the node, and under systemd print the unit anew: "
+                f"'kvserver systemd-unit --backup-dir={directory.absolute()}'"
+            ) from error
+        log.error("%s", said)
+
+
+class _Backup(NamedTuple):
+    number: int
+    stamp: str
+    path: Path
+
 
 class Backups:
     """The backups of one member.
@@ -40,6 +73,7 @@ class Backups:
     Args:
         directory: where they go; made if missing.
         name: the member's, which their names begin with.
+        owner: hexadecimal digits that no other member has.
         interval_seconds: from one to the next.
         keep: how many stay.
         snapshot: takes one.
@@ -51,6 +85,7 @@ class Backups:
         directory: Path,
         name: str,
         *,
+        owner: str,
         interval_seconds: float,
         keep: int,
         snapshot: Snapshot,
@@ -58,7 +93,8 @@ class Backups:
     ) -> None:
         self._directory = directory
         self._prefix = re.sub(r"[^\w.-]", "_", name)
-        self._pattern = re.compile(re.escape(self._prefix) + r"-(\d{8}T\d{6}Z)\.db")
+        self._owner = owner
+        self._pattern = re.compile(rf".*-(\d{{8}}T\d{{6}}Z)-{owner}-(\d+)\.db")
         self._interval_seconds = interval_seconds
         self._keep = keep
         self._snapshot = snapshot
@@ -81,7 +117,7 @@ class Backups:
     async def run(self) -> None:
         """Make a backup whenever one is due, until cancelled; the first at once, unless there is a recent one."""
         with suppress(OSError):  # the first backup tells
-            self._last_good = max((taken for taken, _ in await asyncio.to_thread(self._existing)), default=0.0)
+            await asyncio.to_thread(self._take_stock)
         while True:
             due = self._last_good + self._interval_seconds
             await asyncio.sleep(min(max(0.0, due - self._now()), self._interval_seconds))
@@ -91,16 +127,19 @@ class Backups:
     async def make(self) -> bool:
         """Make a backup; return whether that went well. What went wrong is in the log."""
         began = self._now()
-        path = self._directory / f"{self._prefix}-{datetime.fromtimestamp(began, UTC).strftime(TIME_FORMAT)}.db"
+        stamp = datetime.fromtimestamp(began, UTC).strftime(TIME_FORMAT)
+        path = self._directory
         try:
+            earlier = await asyncio.to_thread(self._prepare)
+            path /= f"{self._prefix}-{stamp}-{self._owner}-{earlier[-1].number + 1 if earlier else 1}.db"
             size = await self._write(path)
-            removed = await asyncio.to_thread(self._remove_old)
         except Exception as error:
             self._failed += 1
             space = "; free some space" if isinstance(error, OSError) and error.errno == errno.ENOSPC else ""
             expected = isinstance(error, KvError | OSError | DatabaseError)
             log.error("could not make the backup %s: %s%s", path, error, space, exc_info=None if expected else error)
             return False
+        removed = await asyncio.to_thread(_remove, earlier[: max(0, len(earlier) + 1 - self._keep)])
         self._made += 1
         self._last_good, self._last_bytes, self._last_seconds = began, size, self._now() - began
         log.info("made and checked the backup %s", path, extra={"bytes": size, "removed": removed})
@@ -108,7 +147,7 @@ class Backups:
 
     async def _write(self, path: Path) -> int:
         part = path.with_name(path.name + PART_SUFFIX)
-        file = await asyncio.to_thread(self._create, part)
+        file = await asyncio.to_thread(_create, part)
         try:
             try:
                 digest = b""
@@ -119,33 +158,66 @@ class Backups:
             finally:
                 await asyncio.to_thread(file.close)
             size = await asyncio.to_thread(_check, part, digest)
-            await asyncio.to_thread(part.rename, path)
+            await asyncio.to_thread(_publish, part, path)
         except BaseException:
             part.unlink(missing_ok=True)
             raise
         return size
 
-    def _create(self, part: Path) -> BinaryIO:
+    def _take_stock(self) -> None:
+        """Find out when the last backup was made, and tell of files that will never be removed."""
+        if own := self._existing():
+            with suppress(ValueError):  # a name with no real time is as good as one from the future: a backup is due
+                taken = datetime.strptime(own[-1].stamp, TIME_FORMAT).replace(tzinfo=UTC).timestamp()
+                self._last_good = taken if taken <= self._now() else 0.0
+        named = self._directory.glob(f"{self._prefix}-????????T??????Z*.db")
+        if others := sorted(set(named) - {backup.path for backup in own}):
+            log.warning(
+                "%d backups with this member's name, such as %s, are of another data directory or an earlier release: "
+                "they stay until somebody removes them",
+                len(others),
+                others[0],
+            )
+
+    def _prepare(self) -> list[_Backup]:
+        """Remove what this member left unfinished when it was killed; return its backups, oldest first."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for path in self._directory.iterdir():
-            if self._pattern.fullmatch(path.name.removesuffix(PART_SUFFIX)) and path.name.endswith(PART_SUFFIX):
-                path.unlink()  # of a process that was killed
-        # Readable by its owner alone: it holds everything.
-        return open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+        for path in self._directory.glob(f"*{PART_SUFFIX}"):
+            if self._pattern.fullmatch(path.stem):
+                path.unlink()
+        return self._existing()
 
-    def _existing(self) -> list[tuple[float, Path]]:
-        """Return this member's backups and when they were made, oldest first."""
-        found = []
-        for path in self._directory.iterdir():
-            if match := self._pattern.fullmatch(path.name):
-                found.append((datetime.strptime(match[1] + "+0000", TIME_FORMAT + "%z").timestamp(), path))
-        return sorted(found)
+    def _existing(self) -> list[_Backup]:
+        matches = ((self._pattern.fullmatch(path.name), path) for path in self._directory.iterdir())
+        return sorted(_Backup(int(match[2]), match[1], path) for match, path in matches if match)
 
-    def _remove_old(self) -> list[str]:
-        old = [path for _, path in self._existing()[: -self._keep]]
-        for path in old:
-            path.unlink()
-        return [path.name for path in old]
+
+def _create(part: Path) -> BinaryIO:
+    # Readable by its owner alone: it holds everything.
+    return open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+
+def _publish(part: Path, path: Path) -> None:
+    """Give a backup its name, durably: a power loss must not keep the removal of an old one and lose this."""
+    part.rename(path)
+    try:
+        OsFileSystem().fsync_dir(str(path.parent))
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # some network file systems cannot
+            raise
+
+
+def _remove(backups: list[_Backup]) -> list[str]:
+    """Return the names of those that could be removed; one too many does not make the new backup a failure."""
+    removed = []
+    for backup in backups:
+        try:
+            backup.path.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("could not remove the old backup %s: %s", backup.path, error)
+        else:
+            removed.append(backup.path.name)
+    return removed
 
 
 def _sync(file: BinaryIO) -> None:

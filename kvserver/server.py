@@ -90,6 +90,10 @@ class Server:
         """
         self._closed = asyncio.get_running_loop().create_future()
         try:
+            if self.config.backup_dir:
+                from kvserver.backups import check_directory
+
+                await asyncio.to_thread(check_directory, Path(self.config.backup_dir))
             signed_tokens = SignedTokens.configured(self.config.auth_token)
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
@@ -171,6 +175,7 @@ class Server:
                 backups = Backups(
                     Path(config.backup_dir),
                     config.name,
+                    owner=assembly.data_dir.pairing.random_id,
                     interval_seconds=config.backup_interval,
                     keep=config.backup_keep,
                     snapshot=service.snapshot,

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import time
 from collections.abc import AsyncGenerator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from kvserver.backups import Backups
+from kvserver.backups import Backups, check_directory
+from kvserver.config import Config
+from kvserver.errors import ConfigError
 from kvserver.interop.contents import Contents
+from kvserver.server import Server
 from tests.interop.stores import file_of, store_of
 from tests.support.processes import NodeProcess
 
@@ -35,10 +40,16 @@ class Node:
         yield data[4096:-32], 0
         yield data[-32:], 0
 
-    def backups(self, directory: Path, keep: int = 2) -> Backups:
+    def backups(self, directory: Path, keep: int = 2, owner: str = "aa") -> Backups:
         """Return the backups of this member."""
         return Backups(
-            directory, "m/1", interval_seconds=3600, keep=keep, snapshot=self.snapshot, now=lambda: self.time
+            directory,
+            "m/1",
+            owner=owner,
+            interval_seconds=3600,
+            keep=keep,
+            snapshot=self.snapshot,
+            now=lambda: self.time,
         )
 
 
@@ -54,17 +65,17 @@ async def test_the_newest_stay_and_others_files_too(tmp_path: Path) -> None:
     assert await backups.make()
     (directory / "m_1-20200101T000000Z.db.old").write_text("somebody's")
     (directory / "m_2-20200101T000000Z.db").write_text("another member's")
-    (directory / "m_1-20200101T000000Z.db.part").write_text("of a killed process")
+    (directory / "m_1-20200101T000000Z-aa-2.db.part").write_text("of a killed process")
     for _ in range(3):
         node.time += 3600
         assert await backups.make()
     assert names(directory) == [
         "m_1-20200101T000000Z.db.old",
-        "m_1-20270115T100000Z.db",
-        "m_1-20270115T110000Z.db",
+        "m_1-20270115T100000Z-aa-3.db",
+        "m_1-20270115T110000Z-aa-4.db",
         "m_2-20200101T000000Z.db",
     ]
-    newest = directory / "m_1-20270115T110000Z.db"
+    newest = directory / "m_1-20270115T110000Z-aa-4.db"
     assert newest.stat().st_mode & 0o077 == 0
     with newest.open("rb") as file:
         assert Contents(file, "newest").revision == 2
@@ -103,6 +114,62 @@ async def test_a_member_that_starts_again_waits_its_time(tmp_path: Path) -> None
             await asyncio.sleep(0.001)
     running.cancel()
     assert len(names(tmp_path)) == 1
+
+
+@pytest.mark.asyncio
+async def test_after_a_clock_that_was_ahead_a_backup_is_due_and_the_new_ones_stay(tmp_path: Path) -> None:
+    node = Node()
+    node.time += 2 * 86_400
+    for _ in range(9):
+        assert await node.backups(tmp_path).make()
+    node.time -= 2 * 86_400
+    again = node.backups(tmp_path)
+    running = asyncio.create_task(again.run())
+    while not again.samples()["kvserver_backup_last_success_timestamp_seconds"]:  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    running.cancel()
+    assert names(tmp_path) == ["m_1-20270115T080000Z-aa-10.db", "m_1-20270117T080000Z-aa-9.db"]
+    assert await again.make()
+    assert names(tmp_path) == ["m_1-20270115T080000Z-aa-10.db", "m_1-20270115T080000Z-aa-11.db"]
+
+
+@pytest.mark.asyncio
+async def test_members_with_one_name_share_a_folder(tmp_path: Path) -> None:
+    others = ["m_1-20200101T000000Z-cc-1.db.part", "m_1-20200101T000000Z.db", "m_1-20200101T000001Z.db.part"]
+    for name in others:
+        (tmp_path / name).touch()
+    both = [Node().backups(tmp_path, keep=1, owner=owner) for owner in ("aa", "bb")]
+    for _ in range(2):
+        assert all(await asyncio.gather(*(backups.make() for backups in both)))
+    assert names(tmp_path) == [*others, "m_1-20270115T080000Z-aa-2.db", "m_1-20270115T080000Z-bb-2.db"]
+
+
+@pytest.mark.asyncio
+async def test_a_backup_counts_although_an_old_one_cannot_be_removed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "m_1-20200101T000000Z-aa-1.db").mkdir()
+    backups = Node().backups(tmp_path, keep=1)
+    assert await backups.make()
+    assert backups.samples()["kvserver_backups_total"] == {("ok",): 1, ("failed",): 0}
+    assert "could not remove the old backup" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_a_folder_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    config = Config(
+        data_dir=f"{tmp_path}/data", backup_dir=f"{tmp_path}/file/backups", listen_client_urls=("http://127.0.0.1:0",)
+    )
+    with pytest.raises(ConfigError, match=r"file/backups cannot be written: not a directory.*systemd-unit"):
+        await Server(config).start()
+    assert names(tmp_path) == ["file"]
+
+
+def test_a_full_disk_for_backups_does_not_refuse_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        check_directory(tmp_path)
+    assert "no space left" in caplog.text
 
 
 @pytest.mark.processes

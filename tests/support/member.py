@@ -21,7 +21,7 @@ from kvserver.config import Config
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Transport
 from kvserver.node.shell.driver import Driver, Lane, Loop, Measurements, result_or_error
-from kvserver.node.start import assembly, data_dir
+from kvserver.node.start import assembly, data_dir, pairing
 from kvserver.node.start.founding import ClusterView
 from kvserver.raft import InvariantError
 from kvserver.runtime import Clock, Rng
@@ -90,6 +90,7 @@ def make_member(
     """
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(data_dir, "Wal", _SmallLog))
+        patches.enter_context(mock.patch.object(pairing, "token_hex", lambda size: "00" * size))  # runs repeat
         if settings is not None:
             patches.enter_context(mock.patch.object(assembly, "EngineSettings", return_value=settings))
         parts = assembly.assemble(config, fs, rng, view)

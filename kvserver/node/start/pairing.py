@@ -12,9 +12,9 @@ what they hold, and marked when the member has been found to fit its flags.
 from __future__ import annotations
 
 import logging
-import secrets
 import zlib
 from pathlib import Path
+from secrets import token_hex
 
 from kvserver.errors import DataDirError
 from kvserver.node.core.state_machine import StateHeader
@@ -93,7 +93,12 @@ class Pairing:
                 "data was changed. Check --data-dir and --wal-dir, and that their disks are mounted; a restored "
                 "member needs the --wal-dir that the restore was given or none, a new member an empty one"
             )
-        self.mark = min(common or fitting or {MARK_PREFIX + secrets.token_hex(8) + checksum})
+        self.mark = min(common or fitting or {MARK_PREFIX + token_hex(8) + checksum})
+
+    @property
+    def random_id(self) -> str:
+        """The hexadecimal digits of the mark that were drawn for this member."""
+        return self.mark.split("-")[1]
 
     @property
     def is_certain(self) -> bool:
