@@ -16,6 +16,9 @@ from kvserver.errors import ConfigError
 
 T = TypeVar("T")
 
+Given = dict[str, tuple[str, str]]
+"""Values as text by flag name, each with how the operator wrote it (``--name``, ``ETCD_NAME``, ``file: name``)."""
+
 
 class UsageError(ConfigError):
     """The command line itself is wrong (unknown flag, unreadable value); tools rely on exit code 2 for it."""
@@ -85,6 +88,12 @@ def one_of(*choices: str) -> Callable[[str], str]:
         return text
 
     return parse
+
+
+def level_of(*levels: str) -> Callable[[str], str]:
+    """Return a parser of log levels, which etcd takes in either case and under some more names."""
+    synonyms = {"": "info", "warning": "warn", "dpanic": "panic"}
+    return lambda text: one_of(*levels)(synonyms.get(text.lower(), text.lower()))
 
 
 def _split_host_port(url: SplitResult, text: str) -> tuple[str, int]:

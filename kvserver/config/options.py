@@ -19,6 +19,7 @@ from kvserver.flags import (
     STREAMS_UNLIMITED,
     Flag,
     flag,
+    level_of,
     one_of,
     parse_bool,
     parse_duration,
@@ -315,7 +316,9 @@ class Options:
         aliases=("experimental-watch-progress-notify-interval",),
     )
 
-    log_level: str = flag("info", one_of(*LOG_LEVELS), LOGGING, "Log level: debug, info, warn, error, panic or fatal.")
+    log_level: str = flag(
+        "info", level_of(*LOG_LEVELS), LOGGING, "Log level: debug, info, warn, error, panic or fatal."
+    )
     log_format: str = flag(
         "",
         one_of("", "json", "console"),

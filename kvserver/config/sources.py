@@ -8,31 +8,18 @@ from __future__ import annotations
 import difflib
 import string
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import cast
 
+from kvserver.config.misread import with_places_in_use
 from kvserver.config.options import DEFAULT_CLIENT_URL, FLAGS, Options
 from kvserver.errors import ConfigError
-from kvserver.flags import FALSE, FEATURE_GATES, IGNORED, TRUE, UsageError, parse_duration, parse_feature_gates
-from kvserver.textfile import decode_text, typographic_hint
+from kvserver.flags import FALSE, FEATURE_GATES, IGNORED, TRUE, Given, UsageError, parse_feature_gates
 
 ENVIRONMENT_PREFIXES = ("ETCD_", "KVSERVER_")
 FEATURE_GATES_FLAG = "feature-gates"
 PORT_FLAG = "port"
 """Stands for several flags. It has no variable: Kubernetes sets ``ETCD_PORT`` where a Service is named etcd."""
 _ACTIONS = {"config-file": "text", PORT_FLAG: "text", "version": "bool", "help": "bool", "h": "bool"}
-_YAML_SECTIONS = {"client-transport-security": "", "peer-transport-security": "peer-"}
-_YAML_NAMES = {
-    "allowed-cn": "client-cert-allowed-cn",
-    "allowed-hostname": "client-cert-allowed-hostname",
-    "peer-allowed-cn": "peer-cert-allowed-cn",
-    "peer-allowed-hostname": "peer-cert-allowed-hostname",
-    "skip-client-san-verification": "",  # what it turns off does not exist on the client port
-}
-"""Settings in these sections that are named otherwise than their flags."""
-
-Given = dict[str, tuple[str, str]]
-"""Values as text by flag name, each with how the operator wrote it (``--name``, ``ETCD_NAME``, ``file: name``)."""
 
 
 def nearest(name: str, names: Iterable[str]) -> str:
@@ -52,27 +39,38 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[dict[str, obj
         UsageError: the command line cannot be read.
         ConfigError: a value cannot be read, or sources contradict each other.
     """
-    given = _read_arguments(argv)
+    given, notices = read_texts(argv, environ)
+    return _parse(given, notices), notices
+
+
+def read_texts(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[Given, list[str]]:
+    """Return what counts of all sources, still as text, and notices; arguments and errors are those of :func:`read`."""
+    given = read_arguments(argv)
     from_environment, notices = _read_environment(environ, given)
     path = given.get("config-file", from_environment.get("config-file", (None, "")))[0]
     if path is None:
-        return _parse(_with_port({**from_environment, **given}), notices), notices
+        return with_places_in_use(_with_port({**from_environment, **given}), {}, notices), notices
     shadowed = sorted(set(given) - {"config-file"})
     notices.append(
         f"loaded server configuration from {path}, other configuration command line flags and environment "
         "variables will be ignored if provided" + (": --" + ", --".join(shadowed) if shadowed else "")
     )
-    from_file = _read_file(path)
+    from_file, formerly = _read_file(path)
     if not from_file:
         notices.append(f"{path} sets nothing, so all settings have their defaults")
-    return _parse(from_file, notices), notices
+    return with_places_in_use(from_file, formerly, notices), notices
 
 
 def _known_flags() -> list[str]:
     return [*FLAGS, *IGNORED, FEATURE_GATES_FLAG]
 
 
-def _read_arguments(argv: Sequence[str]) -> Given:
+def read_arguments(argv: Sequence[str]) -> Given:
+    """Return the flags of a command line.
+
+    Raises:
+        ConfigError: it cannot be read.
+    """
     given: Given = {}
     words = list(argv)
     while words:
@@ -137,56 +135,21 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
     return found, notices
 
 
-def _read_file(path: str) -> Given:
-    import yaml  # most nodes have no such file, and start sooner without this
+def _read_file(path: str) -> tuple[Given, dict[str, str]]:
+    """Return a file's values, and what releases up to 0.2.0 made of those that they read otherwise."""
+    from kvserver.config import yaml_file  # most nodes have no such file, and start sooner without its library
 
-    try:
-        text = decode_text(Path(path).read_bytes())
-    except OSError as error:
-        raise ConfigError(f"--config-file: open {path}: {(error.strerror or str(error)).lower()}") from error
-    except ValueError as error:
-        raise ConfigError(f"--config-file: {path}: {error}") from error
-    try:
-        document = yaml.safe_load(text)
-    except yaml.YAMLError as error:
-        raise ConfigError(
-            f"--config-file: {path} is not YAML: {' '.join(str(error).split())}{typographic_hint(text)}"
-        ) from error
-    if document is None:
-        return {}
-    if not isinstance(document, dict):
-        raise ConfigError(f"--config-file: {path} must hold a mapping of flag names to values")
     given: Given = {}
-    for key, value in document.items():
-        if key in _YAML_SECTIONS and isinstance(value, dict):
-            for inner, inner_value in value.items():
-                name = _YAML_SECTIONS[key] + str(inner)
-                if name := _YAML_NAMES.get(name, name):
-                    _take_yaml(given, path, f"{key}.{inner}", name, inner_value)
-        else:
-            _take_yaml(given, path, str(key), str(key), value)
-    return given
-
-
-def _take_yaml(given: Given, path: str, shown: str, name: str, value: object) -> None:
-    where = f"{path}: {shown}"
-    if name not in FLAGS and name not in IGNORED and name != FEATURE_GATES_FLAG:
-        raise ConfigError(f"{where}: no such setting" + nearest(name, _known_flags()))
-    if value is None:
-        return
-    if isinstance(value, bool):
-        text = "true" if value else "false"
-    elif isinstance(value, list):
-        text = ",".join(str(item) for item in value)
-    elif isinstance(value, str | int | float):
-        text = str(value)
-        if isinstance(value, int) and name in FLAGS and FLAGS[name][1].parse is parse_duration:
-            text += "ns"  # Go's YAML reads a bare number as nanoseconds
-    elif name in IGNORED:
-        text = "..."
-    else:
-        raise ConfigError(f"{where}: expected a single value, found {type(value).__name__}")
-    given[name] = (text, where)
+    formerly: dict[str, str] = {}
+    for name, where, value in yaml_file.settings(path):
+        if name not in _known_flags():
+            raise ConfigError(f"{where}: no such setting" + nearest(name, _known_flags()))
+        if value is not None:
+            text = yaml_file.text_of(name, where, value)
+            given[name] = (text, where)
+            if isinstance(value, yaml_file.Scalar) and value.normalized != text:
+                formerly[name] = value.normalized
+    return given, formerly
 
 
 def _with_port(given: Given) -> Given:
