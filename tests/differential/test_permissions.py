@@ -181,6 +181,8 @@ EFFECTIVE = [("Cluster/MemberAdd", "", "root"), ("Cluster/MemberAdd", "", "root'
 STRICTER: dict[str, str] = {}
 """Calls, as ``RPC, request, identity``, that genuine etcd makes and ours refuses, or refuses for another reason."""
 
+QUICK = ["--bcrypt-cost=4"]
+
 Outcome = tuple[int, str]
 
 
@@ -289,8 +291,9 @@ def prepare(side: Side) -> dict[str, Caller]:
             call("KV/Put", pb.PutRequest(key=key, lease=lease), pb.PutResponse)
     call("Auth/AuthEnable", pb.AuthEnableRequest(), pb.AuthEnableResponse)
     callers = {"nobody": Caller(side), "unknown token": Caller(side, "abcdefghijklmnop.7")}
-    authority = cast("Secure", side.server).authority
-    callers |= {identity: Caller(side, authority=authority, name=name) for identity, name in CERTIFICATES.items()}
+    if isinstance(side.server, Secure):
+        for identity, name in CERTIFICATES.items():
+            callers[identity] = Caller(side, authority=side.server.authority, name=name)
     for user in [*PERMISSIONS, "root"]:
         request = pb.AuthenticateRequest(name=user, password=user)
         callers[user] = Caller(side, call("Auth/Authenticate", request, pb.AuthenticateResponse).token)
@@ -300,12 +303,26 @@ def prepare(side: Side) -> dict[str, Caller]:
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pair, tuple[Callers, Callers]]]:
     """Two guarded servers, and who calls them."""
-    quick = ["--bcrypt-cost=4"]
-    servers = SecureGenuine(release=newest(), args=quick), SecureNode(args=quick)
+    servers = SecureGenuine(release=newest(), args=QUICK), SecureNode(args=QUICK)
     for server in servers:
         server.secure_port = free_port()
         server.authority = TestAuthority(tmp_path_factory.mktemp("authority"))
-    with servers[0] as genuine, servers[1] as ours:
+    yield from guarded(*servers)
+
+
+@pytest.fixture(scope="module")
+def plain_pair() -> Iterator[tuple[Pair, tuple[Callers, Callers]]]:
+    """The same without TLS, for the gateway.
+
+    Genuine etcd's gateway calls its own server at any one of its addresses, chosen at the start. At one with TLS, the
+    name in the server's certificate becomes the user of calls without a token.
+    """
+    yield from guarded(GenuineEtcd(release=newest(), args=QUICK), NodeProcess(args=QUICK))
+
+
+def guarded(genuine: ServerProcess, ours: ServerProcess) -> Iterator[tuple[Pair, tuple[Callers, Callers]]]:
+    """Yield two servers that run with users, and who calls them."""
+    with genuine, ours:
         both = Pair(Side("ours", ours), Side("genuine", genuine))
         callers = both.both(prepare)
         yield both, callers
@@ -331,8 +348,8 @@ def test_every_rpc_has_a_row() -> None:
         if (way, rpc) != ("gateway", "KV/RangeStream")  # the gateway has no path for it
     ],
 )
-def test_a_cell_is_genuine_etcds(pair: tuple[Pair, tuple[Callers, Callers]], way: str, rpc: str) -> None:
-    both, (ours, genuine) = pair
+def test_a_cell_is_genuine_etcds(pair, plain_pair, way: str, rpc: str) -> None:
+    both, (ours, genuine) = pair if way == "grpc" else plain_pair
 
     def outcomes(side: Side) -> dict[str, Outcome]:
         callers = ours if side is both.ours else genuine
