@@ -4,7 +4,7 @@ A test fails always or never. The exception is a test that runs real processes: 
 else it does, and may be given no time for seconds. Such a test is marked ``processes``, by hand or because it uses one
 of the fixtures that start servers, and is run once more when it fails. The summary shows each of them with its first
 failure, so that a race of the product is seen and mended. A test in which a checker found a history that must not exist
-is never run again: once is too often.
+is never run again: once is too often. So is a process that dies by a fault (``tests.support.crashes``).
 """
 
 from __future__ import annotations

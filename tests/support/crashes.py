@@ -1,7 +1,6 @@
-"""A pytest plugin for tests that end their whole process, as a fault in a C library does.
+"""A pytest plugin for processes that die by a fault in C code: those that run tests, and the servers that tests start.
 
-pytest-xdist starts another process, which goes on with the same test. Where that test may run twice (see
-``tests/conftest.py``), the end counts as its first failure. The stacks of all threads stand in the summary.
+Any such end fails the run, whatever becomes of the test. The stacks of all threads stand in the summary.
 """
 
 from __future__ import annotations
@@ -10,39 +9,32 @@ import faulthandler
 import os
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import pytest
-from xdist.scheduler import LoadFileScheduling
 
-
-class FileByFile(LoadFileScheduling):
-    """Gives each process whole files, as ``--dist loadfile`` does, and lets a test that ended its process run again."""
-
-    def mark_test_pending(self, item: str) -> None:
-        """Do nothing: what a process left open, this test too, is queued by the time this is called."""
+from tests.support.processes import CRASHES_VARIABLE
 
 
 class Crashes:
-    """Keeps the stacks that each process writes when it dies."""
+    """Collects what is written about processes that died."""
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="crashes-")
+        os.environ[CRASHES_VARIABLE] = self._directory.name
 
-    def pytest_configure_node(self, node: Any) -> None:
-        """Tell a process where to write."""
-        node.workerinput["stacks"] = str(Path(self._directory.name, node.gateway.id))
+    def _reports(self) -> list[Path]:
+        return [file for file in sorted(Path(self._directory.name).iterdir()) if file.stat().st_size]
 
-    def pytest_xdist_make_scheduler(self, config: pytest.Config, log: Any) -> FileByFile | None:
-        """Return the scheduler for ``--dist loadfile``; others are left to xdist."""
-        return FileByFile(config, log) if config.getvalue("dist") == "loadfile" else None
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        """Fail the run if a process died."""
+        if self._reports():
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         """Show what was written."""
-        for file in sorted(Path(self._directory.name).iterdir()):
-            if text := file.read_text(errors="replace"):
-                terminalreporter.section(f"the process {file.name} died", sep="=", red=True)
-                terminalreporter.write_line(text)
+        for file in self._reports():
+            terminalreporter.section(f"the process {file.name} died, which fails the run", sep="=", red=True)
+            terminalreporter.write_line(file.read_text(errors="replace"))
 
     def pytest_unconfigure(self) -> None:
         """Remove the files."""
@@ -50,13 +42,15 @@ class Crashes:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Watch over the processes, if there are any."""
-    if config.getoption("dist", "no") != "no":
+    """Watch over the processes; no other one takes the place of a worker that died."""
+    if not hasattr(config, "workerinput"):
+        config.option.maxworkerrestart = "0"
         config.pluginmanager.register(Crashes())
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Let a process write its stacks where they are looked for; pytest has them go to the standard error."""
-    stacks = getattr(session.config, "workerinput", {}).get("stacks")
-    if stacks is not None:
+    """Let a worker write its stacks where they are looked for; pytest has them go to the standard error."""
+    worker = getattr(session.config, "workerinput", {}).get("workerid")
+    if worker is not None:
+        stacks = Path(os.environ[CRASHES_VARIABLE], worker)
         faulthandler.enable(file=os.open(stacks, os.O_WRONLY | os.O_CREAT))  # open as long as the process

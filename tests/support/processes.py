@@ -23,6 +23,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+CRASHES_VARIABLE = "KVSERVER_TESTS_CRASHES"
+"""Names the folder in which ``tests.support.crashes`` looks for reports of processes that died."""
+
+FAULT_EXIT_CODES = {-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT, -signal.SIGILL, -signal.SIGFPE}
+
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 10.0
 
@@ -125,13 +130,14 @@ class ServerProcess:
         Raises:
             ProcessFailedError: it ended, or was not ready in time.
         """
+        self._report_fault()
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
                 self.command(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **self.env},
+                env={**os.environ, "PYTHONFAULTHANDLER": "1", **self.env},
                 start_new_session=True,
             )
         if wait:
@@ -197,6 +203,11 @@ class ServerProcess:
                 process.wait()
         return process.returncode
 
+    def _report_fault(self) -> None:
+        if self.returncode in FAULT_EXIT_CODES and CRASHES_VARIABLE in os.environ:
+            with Path(os.environ[CRASHES_VARIABLE], str(self.pid)).open("a") as report:
+                print(os.environ.get("PYTEST_CURRENT_TEST"), self.log_tail(20_000), sep="\n", file=report)
+
     def log_tail(self, bytes_max: int = 4000) -> str:
         """Return the end of its log."""
         try:
@@ -207,6 +218,7 @@ class ServerProcess:
     def close(self) -> None:
         """End it and remove what it leaves behind, unless the caller named the data directory."""
         self.kill() if self._process is not None and self._process.poll() is None else None
+        self._report_fault()
         if self._owned_dir is not None:
             shutil.rmtree(self._owned_dir, ignore_errors=True)
         else:

@@ -7,7 +7,7 @@ import pytest
 pytest_plugins = ["pytester"]
 
 
-def test_a_process_that_dies_is_the_first_failure_of_its_test(pytester: pytest.Pytester) -> None:
+def test_a_process_that_dies_fails_the_run_and_its_test_is_not_tried_again(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import ctypes, pathlib, pytest
@@ -17,11 +17,27 @@ def test_a_process_that_dies_is_the_first_failure_of_its_test(pytester: pytest.P
             if not pathlib.Path("seen").exists():
                 pathlib.Path("seen").touch()
                 ctypes.string_at(0)
-
-        def test_next():
-            pass
         """
     )
     result = pytester.runpytest_subprocess("-ptests.support.crashes", "-n1", "--dist=loadfile", "-rR")
-    assert result.parseoutcomes() == {"passed": 2, "rerun": 1}
+    assert result.parseoutcomes() == {"failed": 1}
+    assert result.ret == pytest.ExitCode.TESTS_FAILED
     result.stdout.fnmatch_lines(["*the process gw0 died*", "*Segmentation fault", "*test_first_time"])
+
+
+def test_a_server_that_dies_fails_the_run_although_its_test_passes(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        """
+        import os, signal
+        from tests.support.processes import NodeProcess
+
+        def test_does_not_notice():
+            with NodeProcess() as node:
+                os.kill(node.pid, signal.SIGSEGV)
+                node.wait_end()
+        """
+    )
+    result = pytester.runpytest_subprocess("-ptests.support.crashes")
+    assert result.parseoutcomes() == {"passed": 1}
+    assert result.ret == pytest.ExitCode.TESTS_FAILED
+    result.stdout.fnmatch_lines(["*died, which fails the run*", "*test_does_not_notice*", "*Segmentation fault"])
