@@ -96,12 +96,16 @@ class Invariants:
             self.ensure(all(a >= b for a, b in zip(seen, before, strict=True)), "term, commit or applied go back")
             view.seen = seen
             # A leader may have dropped in the same step what it found committed, and resigned if that was its removal;
-            # a follower, only a leader's snapshot. What a member alone appended, committed and dropped in one step was
-            # never seen here, and never will be elsewhere.
+            # a follower, only a leader's snapshot.
             led = node.role is Role.LEADER or view.last_as_leader[0] == node.term
             known = min(log.offset, view.offset + len(view.entries) + 1)
             for index in range(before[1] + 1 if led else log.offset + 1, known):
                 self._commit_is(node, index, view.entries[index - view.offset - 1].term)
+            # What a member alone appended, committed and dropped in one step was never seen here. It shows again when
+            # that member starts from its disk.
+            for index in range(known, log.offset if led else 0):
+                if index not in self.committed:
+                    self._commit_is(node, index, node.term)
             for index in range(max(before[1] + 1, log.offset, 1), log.commit + 1):
                 self._commit_is(node, index, log.term(index))
         if not (

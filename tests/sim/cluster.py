@@ -10,6 +10,7 @@ timeouts, all must come to the same state, watchers must have everything, and th
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 from unittest import mock
 
@@ -36,6 +37,14 @@ from tests.sim.world import World
 
 ELECTION_SECONDS = 1.0
 CALM_ELECTIONS_MAX = 12
+SMALL_SLICES = {
+    "kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE": 0,
+    "kvserver.mvcc.execution.SLICE_OPERATIONS": 1,
+    "kvserver.mvcc.txn.SLICE_OPERATIONS": 1,
+    "kvserver.mvcc.store.SLICE_KEYS": 2,
+    "kvserver.mvcc.store.Store.SLICE_KEYS": 2,
+}
+
 CALM_SECONDS = 2.0
 """How long clients go on after that."""
 SETTLE_SECONDS = 8.0
@@ -206,7 +215,11 @@ class Cluster:
         with (
             mock.patch.object(limits, "RAFT_LOG_SLACK_ENTRIES", 8),
             mock.patch.object(compaction, "SLICE_RECORDS", 2),  # so that much happens between its steps
+            ExitStack() as patches,
         ):
+            if self.options.small_slices:
+                for name, size in SMALL_SLICES.items():
+                    patches.enter_context(mock.patch(name, size))
             self._run()
 
     def _run(self) -> None:

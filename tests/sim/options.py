@@ -62,6 +62,8 @@ class Options:
     """That one comes or goes."""
     citizens: int = 0
     """Users whose rights change; with any, authentication is enabled."""
+    small_slices: bool = False
+    """Whether every txn, range and revoke takes many steps, as very large ones do."""
 
     @classmethod
     def draw(cls, rng: Random) -> Options:
@@ -104,4 +106,5 @@ class Options:
             memberships=often(0, 3),
             sizes=often(0, 0, 6),
             citizens=rng.choice((0, 0, 2)),
+            small_slices=rng.random() < 0.25,
         )
