@@ -97,8 +97,8 @@ class Raft:
         """While leading: whether there may be something to send that no append has carried yet."""
         self._campaign_wanted = False
         """Whether to start an election as soon as all membership changes known to be committed are applied."""
-        self._campaign_forced = False
-        """Whether the election that is wanted was asked for by a leader that hands over: it needs no pre-vote."""
+        self._handover_ticks = 0
+        """Ticks until the election that is wanted is given up, if a leader that hands over asked for it; else 0."""
         self._bytes_allowed = 0
         """While leading: what ``log.bytes_total`` may reach before proposals are refused."""
         self._bytes_ceiling = -1
@@ -426,6 +426,9 @@ class Raft:
         """Let one tick pass."""
         self._election_elapsed += 1
         if self.role is not Role.LEADER:
+            if self._campaign_wanted and self._handover_ticks:
+                self._handover_ticks -= 1
+                self._campaign_wanted = self._handover_ticks > 0
             if self._election_elapsed >= self._election_timeout and self._is_promotable():
                 self._election_elapsed = 0
                 self._campaign()
@@ -481,7 +484,9 @@ class Raft:
         if self._has_unapplied_conf_change():
             # In the configuration to come, this member may be no voter, or the majority may be another one.
             self._logger.info("%x does not campaign before the membership change it knows of is applied", self.id)
-            self._campaign_wanted = self._campaign_forced = transfer
+            self._campaign_wanted = transfer
+            # The leader gives up an election timeout after it began. A campaign after that would depose it unasked.
+            self._handover_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
             self._become_pre_candidate()

@@ -102,7 +102,7 @@ class RawNode(Raft):
         holds its first entry as leader.
         """
         self._campaign_wanted = True
-        self._campaign_forced = False
+        self._handover_ticks = 0
 
     def tick(self) -> None:
         """Let one tick pass: the unit of the election timeout and the heartbeat interval."""
@@ -157,7 +157,7 @@ class RawNode(Raft):
         if self._campaign_wanted and not self._has_unapplied_conf_change():
             self._campaign_wanted = False
             if self.role is not Role.LEADER and self._is_promotable():
-                self._campaign(transfer=self._campaign_forced)
+                self._campaign(transfer=self._handover_ticks > 0)
         log = self.log
         if self.role is Role.LEADER:
             if self.conf_state.auto_leave:

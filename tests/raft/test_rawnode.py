@@ -28,6 +28,7 @@ from kvserver.raft import (
     Snapshot,
     UncommittedLimitError,
 )
+from tests.raft.invariants import Invariants
 
 ONE = InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1,))))
 
@@ -305,3 +306,30 @@ def test_the_core_is_pure() -> None:
             for name in names:
                 assert name.split(".")[0] in allowed, f"{path.name} imports {name}"
             assert not isinstance(node, ast.Assert), f"{path.name} has an assert, which python -O drops"
+
+
+@pytest.mark.parametrize(("ticks", "role"), [(1, Role.CANDIDATE), (10, Role.FOLLOWER)])
+def test_a_handover_that_waits_for_a_membership_change_is_given_up_before_the_leader_does(ticks, role) -> None:
+    node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1, 2, 3)))), election_ticks=10)
+    change = ConfChange(changes=(ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 4),))
+    entry = Entry(1, 1, kvserver.raft.EntryType.CONF_CHANGE, change.encode())
+    node.step(Message(MessageType.APPEND, 1, 2, 1, entries=[entry], commit=1))
+    node.step(Message(MessageType.TIMEOUT_NOW, 1, 2, 1))
+    for _ in range(ticks):
+        node.tick()
+        node.step(Message(MessageType.HEARTBEAT, 1, 2, 1, commit=1))
+    assert node.role is Role.FOLLOWER
+    settle(node)
+    assert node.role is role
+
+
+def test_the_checker_knows_entries_that_a_lone_leader_commits_and_drops_in_one_step() -> None:
+    invariants = Invariants("here", lambda node, index, term: ([node.conf_state], {1: True}))
+    invariants.started(1, 0)
+    node = leader()
+    invariants.check(node)
+    last = [node.propose(b"x") for _ in range(3)][-1]
+    settle(node)
+    node.compact(last)
+    invariants.check(node)
+    assert invariants.committed == dict.fromkeys(range(1, last + 1), (1, 1))
