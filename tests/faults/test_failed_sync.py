@@ -14,13 +14,14 @@ import pytest
 
 from kvserver import limits
 from kvserver.config import Config
-from kvserver.errors import KvError, StartupError
-from kvserver.proto.rpc_pb2 import PutRequest
+from kvserver.errors import KvError, StartupError, StoppedError
+from kvserver.proto.rpc_pb2 import AuthRoleAddRequest, CompactionRequest, PutRequest
 from kvserver.server import Server
 from kvserver.storage import OsFileSystem
 from kvserver.storage.fs import OsFile
 from recipes import Client
 from recipes.errors import ClientError
+from tests.mvcc.sinks import Sink
 
 
 class Disk(OsFileSystem):
@@ -123,3 +124,31 @@ async def test_nobody_sees_it_either_when_the_disk_fails_while_the_server_stops(
     assert disk.refused == 1
     assert isinstance(results[0], KvError)
     assert base64.b64encode(b"lost") not in told
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("beside", ["a compaction", "a change of rights"])
+async def test_entries_that_clients_notice_at_once_wait_for_the_disk(tmp_path: Path, beside: str) -> None:
+    disk, sink, noticed = Disk(), Sink(), []
+    server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
+    await server.start()
+    try:
+        service = server.service
+        put = PutRequest(key=b"k")
+        await service.call(service.change_auth, "RoleAdd", AuthRoleAddRequest(name="durable"))
+        await service.call(service.put, put.SerializeToString(), put)
+        service.watch_stream(sink).watch(b"k")
+        service.users.judge_all = lambda: noticed.append("streams were judged")
+        disk.failed = True
+        service.put(put.SerializeToString(), put, noticed.append)
+        if beside == "a compaction":
+            compaction = CompactionRequest(revision=2)
+            service.compact(compaction.SerializeToString(), compaction, noticed.append)
+        else:
+            service.change_auth("RoleAdd", AuthRoleAddRequest(name="lost"), noticed.append)
+        with pytest.raises(StartupError, match="the disk failed"):
+            await server.wait_closed()
+    finally:
+        await server.stop()
+    assert not sink.deliveries
+    assert {type(result) for result in noticed} == {StoppedError}

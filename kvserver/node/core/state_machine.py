@@ -233,6 +233,10 @@ class StateMachine:
         self.membership = Membership()
         self.auth = AuthStore(token_ttl_seconds)
         self.checks = RequestChecks(self.auth, self.lessor)
+        self.before_telling: Callable[[], None] = lambda: None
+        """Called before an entry is applied that clients notice at once, ahead of ``Engine.tell``.
+
+        A compaction sends watchers what they still lack, and a change of rights ends streams and reads."""
         self.on_auth_changed: Callable[[], None] = lambda: None
         """Called when users, roles or whether they count have changed, before anything more is applied."""
         self.conf_state = ConfState()
@@ -418,6 +422,7 @@ class StateMachine:
         change = BY_NUMBER.get(data[1])
         if change is None:
             raise DataDirError(f"change {data[1]} of users is not known to this version: a newer one wrote it")
+        self.before_telling()
         change.make(self.auth, change.request.FromString(data[2:]))
         self._choose_appliers()
         self.on_auth_changed()
@@ -482,6 +487,7 @@ class StateMachine:
     def _apply_compact(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, CompactionRequest):
             request = CompactionRequest.FromString(data[1:])
+        self.before_telling()
         removal = self.store.compact(request.revision)
         answer = CompactionResponse(header=self.headers.message(self.store.revision)).SerializeToString()
         job = self._add_job(removal, answer)

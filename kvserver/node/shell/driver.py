@@ -160,6 +160,7 @@ class Driver:
     ) -> None:
         self.engine = engine
         engine.on_turn_wanted = self.wake
+        engine.machine.before_telling = self._finish
         self.failure: StartupError | None = None
         """Why the member had to stop by itself."""
         self._wal = wal
@@ -393,7 +394,9 @@ class Driver:
             self._written(write, position)
 
     def _finish(self) -> None:
-        """Wait until what was begun is durable."""
+        """Wait until what was begun is durable, if anything was."""
+        if not self._begun:
+            return
         self._log_lane.do(self._wal.finish)
         self._begun = False
         self._measure_write()

@@ -153,13 +153,13 @@ class Runner:
 
     def _after_turn(self) -> None:
         """Send what was answered, and tell those who wait for the member to get somewhere."""
-        self._flush()
         driver = self._driver
         if driver.failure is not None and not self._failed:
             self._failed = True
             if not self.ready.done():
                 self.ready.set_exception(driver.failure)
             self._on_failure(driver.failure)
+        self._flush()  # only now: after a failure the connections are aborted, with all that waited in them
         if not self.ready.done() and self.engine.is_serving:
             self.ready.set_result(None)
         if self._drained is not None and (self._failed or self.engine.is_drained):
