@@ -348,6 +348,9 @@ PEER_REFUSALS_NOTED = 1000
 PEER_DIAL_SECONDS = 5.0
 """From dialling a member to its answer: five round trips of a bad link."""
 
+PEER_DIAL_HURRIED_SECONDS = 0.2
+"""What is left to a dial once the other member has shown itself: a few round trips, if it is on its way there."""
+
 PEER_REDIAL_SECONDS_MIN, PEER_REDIAL_SECONDS_MAX = 0.05, 1.0
 """Pause between two attempts to reach a member, doubled each time: one that comes back is found within an election
 timeout, and by its own dialling at once."""

@@ -8,6 +8,9 @@ A rest grows with each failure and has jitter, so that members do not knock in s
 other member connects to this one, since that member runs then. After a connection that had lasted there is no rest:
 whether the other member's process has ended, and a new leader is needed, shows at the next attempt.
 
+A proxy may accept a connection before the member behind it listens, and never pass it on. So a dial that still hangs
+shortly after that member has connected to this one is made anew, once: on a slow network the second one gets its time.
+
 A member that gets other URLs (``member update``) may not be there yet, or never, if they are mistyped: the connection
 that works stays until one of the new URLs answers, and the URLs where the member was reached are tried too until then.
 """
@@ -90,6 +93,7 @@ class Outgoing:
         self._unanswered_pings = 0
         self._backed_up_at = -1
         self._hurry = asyncio.Event()
+        self._first_dial: asyncio.Timeout | None = None
         self._noted = ""
         self._former: tuple[str, ...] = ()
         self._moving: asyncio.Task[None] | None = None
@@ -147,6 +151,19 @@ class Outgoing:
     def hurry(self) -> None:
         """Dial at once: there is a sign that the member is there."""
         self._hurry.set()
+        if self._first_dial is not None and self._first_dial.when() is None:
+            self._first_dial.reschedule(asyncio.get_running_loop().time() + limits.PEER_DIAL_HURRIED_SECONDS)
+
+    async def _connect(self, url: str) -> IOStream:
+        """Return a stream to a URL; raises as the dial does."""
+        try:
+            async with asyncio.timeout(None) as self._first_dial:
+                return await self._dial(url)
+        except TimeoutError:
+            log.debug("member %x runs, and the dial of %s hangs: dialling again", self.member_id, url)
+        finally:
+            self._first_dial = None
+        return await self._dial(url)
 
     def move(self, urls: tuple[str, ...]) -> None:
         """Look for the member at other URLs; the connection that works stays until one of them answers."""
@@ -205,7 +222,7 @@ class Outgoing:
                 if self._moved is not None:
                     (url, stream), self._moved = self._moved, None
                 else:
-                    stream = await self._dial(url)
+                    stream = await self._connect(url)
             except RefusedError as error:
                 self._note(f"refuses this member: {error}", logging.ERROR)
                 if error.status == GONE:

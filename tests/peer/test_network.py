@@ -344,3 +344,21 @@ async def test_each_news_waits_its_own_moment_for_entries() -> None:
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await until(lambda: len(two.messages) == 2)
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
+
+
+async def test_a_dial_that_a_proxy_holds_is_made_anew_when_the_member_shows_itself(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "PEER_DIAL_SECONDS", 3600)
+    one, port = Member(1), free_port()
+    with socket.create_server(("127.0.0.1", port)) as proxy:
+        proxy.setblocking(False)
+        one.start()
+        one.network.set_peers({2: (url_of(port),)})
+        held, _ = await asyncio.get_running_loop().sock_accept(proxy)
+    two = Member(2, url=url_of(port))
+    try:
+        two.start(one)
+        await connected(one, two)
+    finally:
+        held.close()
+        await one.network.stop()
+        await two.network.stop()
