@@ -52,8 +52,8 @@ class Leadership(Protocol):
     """Who may do what."""
 
     @property
-    def leader_id(self) -> int:
-        """The leader's id, 0 when there is none."""
+    def is_leaderless(self) -> bool:
+        """Whether there has been no leader for an election timeout; until then calls wait for the next one."""
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
         """Call back, again and again, while there has been no leader for three election timeouts."""
@@ -66,7 +66,7 @@ def metadata_error(node: Leadership, metadata: Mapping[bytes, bytes]) -> KvError
             metadata[VERSION].decode()
         except UnicodeDecodeError:
             return errors.InvalidClientApiVersionError()
-    if HAS_LEADER in metadata and metadata[HAS_LEADER] == b"true" and not node.leader_id:
+    if HAS_LEADER in metadata and metadata[HAS_LEADER] == b"true" and node.is_leaderless:
         return errors.NoLeaderError()
     return None
 

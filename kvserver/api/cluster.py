@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from kvserver.api.calls import read_call, unchecked
+from collections.abc import Callable
+
+from kvserver.api.calls import Request, read_call, unchecked
+from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService, valid_urls
 from kvserver.proto.rpc_pb2 import (
     MemberAddRequest,
@@ -11,6 +14,7 @@ from kvserver.proto.rpc_pb2 import (
     MemberRemoveRequest,
     MemberUpdateRequest,
 )
+from kvserver.wire.handlers import RequestHead, Responder, UnaryHandler
 from kvserver.wire.server import UnaryMethod
 
 PREFIX = b"/etcdserverpb.Cluster/"
@@ -20,6 +24,22 @@ def _check_urls(request: MemberAddRequest) -> None:
     valid_urls(request.peerURLs)
 
 
+def _change_call(
+    node: NodeService,
+    name: str,
+    parse: Callable[[bytes], Request],
+    check: Callable[[Request], object],
+    method: Callable[[Request, Done, float | None], None],
+) -> UnaryHandler:
+    """Return the handler of a change of members, which is not begun after its client's deadline."""
+
+    def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
+        call = read_call(node, name, parse, check, lambda request, done: method(request, done, head.timeout_seconds))
+        call(conn, stream_id, head, message)
+
+    return handle
+
+
 def methods(node: NodeService) -> dict[bytes, UnaryMethod]:
     """Return the service's methods by path."""
     return {
@@ -27,15 +47,15 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod]:
             read_call(node, "MemberList", MemberListRequest.FromString, unchecked, node.member_list)
         ),
         PREFIX + b"MemberAdd": UnaryMethod(
-            read_call(node, "MemberAdd", MemberAddRequest.FromString, _check_urls, node.member_add)
+            _change_call(node, "MemberAdd", MemberAddRequest.FromString, _check_urls, node.member_add)
         ),
         PREFIX + b"MemberRemove": UnaryMethod(
-            read_call(node, "MemberRemove", MemberRemoveRequest.FromString, unchecked, node.member_remove)
+            _change_call(node, "MemberRemove", MemberRemoveRequest.FromString, unchecked, node.member_remove)
         ),
         PREFIX + b"MemberUpdate": UnaryMethod(
-            read_call(node, "MemberUpdate", MemberUpdateRequest.FromString, unchecked, node.member_update)
+            _change_call(node, "MemberUpdate", MemberUpdateRequest.FromString, unchecked, node.member_update)
         ),
         PREFIX + b"MemberPromote": UnaryMethod(
-            read_call(node, "MemberPromote", MemberPromoteRequest.FromString, unchecked, node.member_promote)
+            _change_call(node, "MemberPromote", MemberPromoteRequest.FromString, unchecked, node.member_promote)
         ),
     }

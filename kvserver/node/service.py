@@ -495,7 +495,7 @@ class NodeService:
         else:
             answer(None)
 
-    def member_add(self, request: MemberAddRequest, done: Done) -> None:
+    def member_add(self, request: MemberAddRequest, done: Done, timeout_seconds: float | None = None) -> None:
         """Make a place for a member, which joins by starting with these peer URLs."""
         urls = valid_urls(request.peerURLs)
         # The id is unique whatever came before: unlike the time, which etcd takes, chance never gives one twice.
@@ -506,9 +506,9 @@ class NodeService:
             header = self._cluster_header()
             return MemberAddResponse(header=header, member=member.message(), members=members).SerializeToString()
 
-        self._change_members(addition(member), respond, done)
+        self._change_members(addition(member), respond, done, timeout_seconds)
 
-    def member_remove(self, request: MemberRemoveRequest, done: Done) -> None:
+    def member_remove(self, request: MemberRemoveRequest, done: Done, timeout_seconds: float | None = None) -> None:
         """Remove a member; its process ends, and its id never comes back."""
 
         def respond(members: list[MemberMessage]) -> bytes:
@@ -521,32 +521,38 @@ class NodeService:
                 result = respond([one.message() for one in others])
             done(result)
 
-        self._change_members(removal(request.ID), respond, removed)
+        self._change_members(removal(request.ID), respond, removed, timeout_seconds)
 
-    def member_update(self, request: MemberUpdateRequest, done: Done) -> None:
+    def member_update(self, request: MemberUpdateRequest, done: Done, timeout_seconds: float | None = None) -> None:
         """Give a member other peer URLs."""
 
         def respond(members: list[MemberMessage]) -> bytes:
             return MemberUpdateResponse(header=self._cluster_header(), members=members).SerializeToString()
 
-        self._change_members(update(request.ID, valid_urls(request.peerURLs)), respond, done)
+        self._change_members(update(request.ID, valid_urls(request.peerURLs)), respond, done, timeout_seconds)
 
-    def member_promote(self, request: MemberPromoteRequest, done: Done) -> None:
+    def member_promote(self, request: MemberPromoteRequest, done: Done, timeout_seconds: float | None = None) -> None:
         """Let a learner vote that has caught up."""
 
         def respond(members: list[MemberMessage]) -> bytes:
             return MemberPromoteResponse(header=self._cluster_header(), members=members).SerializeToString()
 
-        self._change_members(promotion(request.ID), respond, done)
+        self._change_members(promotion(request.ID), respond, done, timeout_seconds)
 
-    def _change_members(self, change: ConfChange, respond: Callable[[list[MemberMessage]], bytes], done: Done) -> None:
+    def _change_members(
+        self,
+        change: ConfChange,
+        respond: Callable[[list[MemberMessage]], bytes],
+        done: Done,
+        timeout_seconds: float | None,
+    ) -> None:
         def changed(result: Result) -> None:
             if isinstance(result, KvError):
                 done(result)
             else:
                 done(respond(list(MemberListResponse.FromString(whole(result)).members)))
 
-        self._engine.member_changes.request(change, changed)
+        self._engine.member_changes.request(change, changed, timeout_seconds)
 
     def move_leader(self, request: MoveLeaderRequest, done: Done) -> None:
         """Hand leadership over to another voting member, if this one leads."""
@@ -669,6 +675,11 @@ class NodeService:
     def leader_id(self) -> int:
         """The leader's id, 0 when there is none."""
         return self._engine.raft.leader_id
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether there has been no leader for an election timeout."""
+        return self._engine.is_leaderless
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
         """Call back, again and again, while there has been no leader for three election timeouts."""

@@ -104,7 +104,7 @@ class FakeNode:
         self.watchable = WatchableStore(self.store)
         self.headers = HeaderEncoder(7, 8)
         self.headers.set_term(2)
-        self.leader_id = 8
+        self.is_leaderless = False
         self.is_learner = False
         self.is_restricted = False
         self.users = FakeUsers()

@@ -93,11 +93,11 @@ def test_the_nodes_limit_of_operations_counts() -> None:
 @pytest.mark.parametrize("path", [b"KV/Range", b"KV/Put"])
 def test_hasleader_is_refused_without_a_leader(path: bytes) -> None:
     node = FakeNode()
-    node.leader_id = 0
+    node.is_leaderless = True
     message = PUT if path == b"KV/Put" else GET
     assert call(node, path, message, {b"hasleader": b"true"}) == (None, (14, "etcdserver: no leader"))
     assert call(node, path, message, {b"hasleader": b"false"})[0] == b"answer"
-    node.leader_id = 8
+    node.is_leaderless = False
     assert call(node, path, message, {b"hasleader": b"true"})[0] == b"answer"
 
 

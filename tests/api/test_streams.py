@@ -107,7 +107,7 @@ def test_a_fault_ends_a_keepalive_stream(caplog: pytest.LogCaptureFixture) -> No
 
 def test_streams_that_want_a_leader_are_refused_without_one() -> None:
     node = FakeNode()
-    node.leader_id = 0
+    node.is_leaderless = True
     stream = FakeStream(FakeHead({b"hasleader": b"true"}))
     checked(node, lambda stream: KeepAliveCall(as_node(node), stream))(as_stream(stream))
     assert stream.ending == (14, "etcdserver: no leader")

@@ -117,3 +117,19 @@ def test_a_leader_whose_disk_stands_still_lets_another_lead() -> None:
     cluster.tick(3)
     cluster.check_equal()
     assert stuck.value(b"k") == b"2"
+
+
+def test_a_member_is_leaderless_only_after_an_election_timeout_without_a_leader() -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    cluster.isolate(member.member_id)
+    member.engine.gone(leader.member_id)
+    cluster.settle()
+    cluster.tick(member.engine.settings.election_ticks - 1)
+    assert not member.raft.leader_id
+    assert not member.engine.is_leaderless
+    cluster.tick()
+    assert member.engine.is_leaderless
+    cluster.heal()
+    cluster.elect()
+    assert not member.engine.is_leaderless

@@ -10,7 +10,7 @@ from kvserver.node.core.member_changes import check_is_ready, check_is_wise
 from kvserver.node.core.membership import Member, Membership, addition, promotion, removal, update
 from kvserver.raft import ConfChange
 from tests.node.cluster import LEARNER, members, request, running
-from tests.node.shell import failed
+from tests.node.shell import Ticket, failed
 
 VOTER = addition(Member(4, ("http://127.0.0.1:4",)))
 
@@ -135,6 +135,52 @@ def test_the_last_member_learns_that_the_leader_was_removed(monkeypatch: pytest.
 
 NEW_VOTER = addition(Member(9, ("http://h:9",)))
 NEW_LEARNER = addition(Member(9, ("http://h:9",), is_learner=True))
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (NEW_VOTER, errors.MemberNotEnoughStartedError),
+        (NEW_LEARNER, errors.UnhealthyError),
+        (promotion(9), errors.MemberNotFoundError),
+        (removal(9), errors.MemberNotEnoughStartedError),
+        (removal(4), errors.UnhealthyError),
+        (update(4, ["http://h:44"]), errors.UnhealthyError),
+    ],
+)
+def test_until_the_second_member_runs_a_change_is_refused_with_the_reason_and_for_good(change, error) -> None:
+    cluster, first = running(1)
+    cluster.see_through(request(first, VOTER))
+    ticket = request(first, change)
+    cluster.tick(5)
+    assert failed(ticket, error)
+    changed_at = first.raft.log.conf_change_index
+    second = cluster.start(4)
+    cluster.until(lambda: second.engine.is_serving)
+    cluster.tick(30)
+    assert first.raft.log.conf_change_index == changed_at
+
+
+def test_a_member_that_has_lost_the_others_says_so_at_once() -> None:
+    cluster, leader = running()
+    cluster.isolate(leader.member_id)
+    cluster.tick(40)
+    ticket = request(leader, VOTER)
+    cluster.tick()
+    assert failed(ticket, errors.UnhealthyError)
+
+
+@pytest.mark.parametrize("waits_for", ["a majority", "the last voter's heartbeat"])
+def test_an_addition_is_not_made_after_its_client_has_given_up(waits_for) -> None:
+    cluster, leader = running()
+    cluster.isolate(leader.member_id if waits_for == "a majority" else cluster.followers()[0].member_id)
+    ticket = Ticket(leader, VOTER)
+    leader.engine.member_changes.request(VOTER, ticket, leader.engine.settings.election_timeout_seconds / 3)
+    cluster.tick(3)
+    assert failed(ticket, errors.DeadlineExceededError)
+    cluster.heal()
+    cluster.tick(40)
+    assert leader.machine.membership.get(4) is None
 
 
 def health_of(text: str) -> tuple[Membership, set[int]]:

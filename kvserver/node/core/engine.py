@@ -128,7 +128,13 @@ class Engine:
         self._snapshots = SnapshotSchedule(machine, settings.snapshot_count)
         self.duties = Duties(machine, member_id, settings, self.propose, self._propose_duty)
         self.member_changes = MemberChanges(
-            raft, machine, settings, propose=self._propose_conf_change, ask_leader=self.ask_leader, read=self.read
+            raft,
+            machine,
+            settings,
+            propose=self._propose_conf_change,
+            ask_leader=self.ask_leader,
+            withdraw=self._leader_calls.withdraw,
+            read=self.read,
         )
         self._call_handlers: dict[int, CallHandler] = {}
         self.register_call(leader_calls.PROPOSE, self._take_proposals)
@@ -370,7 +376,7 @@ class Engine:
             self.duties.tick(leads=self.leader.is_self)
             if self.raft.leader_id:
                 self.duties.publish()
-        self.member_changes.tick()
+        self.member_changes.tick(self.is_leaderless)
         self._reads.tick(self._ticks)
         self._leader_calls.tick()
         self._leadership_transfer.check()
@@ -608,6 +614,11 @@ class Engine:
     def is_leader(self) -> bool:
         """Whether this member leads, as of the last turn."""
         return self.leader.is_self
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether there has been no leader for an election timeout."""
+        return self.leader.is_missing(self._ticks)
 
     @property
     def is_learner(self) -> bool:

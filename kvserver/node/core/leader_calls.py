@@ -68,6 +68,10 @@ class LeaderCalls:
         self.waiting.append(self._next)
         self._next += 1
 
+    def withdraw(self, done: Done) -> None:
+        """Forget the call with this completion: it is not made again, and not answered."""
+        self._open = {number: call for number, call in self._open.items() if call.done is not done}
+
     def make(self, send: Callable[[int, bytes, Done], None]) -> None:
         """Make the calls that wait, by ``send(kind, payload, done)``."""
         waiting, self.waiting = self.waiting, []

@@ -69,6 +69,10 @@ class LeaderTracker:
         """Return the members that could not be reached within the last election timeout."""
         return {member for member, tick in self._unreachable.items() if tick > now - self._election_ticks}
 
+    def is_missing(self, now: int) -> bool:
+        """Return whether there has been no leader for an election timeout: longer than an election should take."""
+        return not self.id and now - self._since >= self._election_ticks
+
     def tick(self, now: int) -> None:
         """Call those who need a leader if there has been none for long."""
         if not self.id and now - self._since >= 3 * self._election_ticks:

@@ -15,12 +15,18 @@ possible and might cost the cluster its quorum, with etcd's rules and errors:
 - a learner is promoted only when it has at least nine tenths of the leader's log.
 
 ``--strict-reconfig-check=false`` switches the first two rules off, for repairs.
+
+A member without a majority cannot ask a leader, and tells the reason from the members that it knows. A change that was
+refused so, or whose client's deadline has passed, is not sent to a leader any more.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
 
 from kvserver import errors
 from kvserver.errors import Code, KvError
@@ -34,6 +40,18 @@ from kvserver.node.core.transport import Done, Result
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.proto.rpc_pb2 import MemberListResponse
 from kvserver.raft import ConfChange, ConfChangeError, ConfChangeType, ProposalDroppedError, RawNode
+
+
+@dataclass(eq=False, slots=True)
+class _Taken:
+    """A change that a client of this member waits for."""
+
+    change: ConfChange
+    done: Done
+    ticks_max: float
+    ticks: int = 0
+    leader_call: Done | None = None
+    """The completion of the call to the leader; None until a majority has answered."""
 
 
 class _Request:
@@ -57,6 +75,7 @@ class MemberChanges:
         settings: the timeouts, and whether to be strict.
         propose: proposes a change; raises what :meth:`RawNode.propose_conf_change` raises.
         ask_leader: makes a call to the leader, whoever that is; this member answers itself when it leads.
+        withdraw: takes such a call back, given its completion.
         read: tells when the members here are up to date.
     """
 
@@ -68,6 +87,7 @@ class MemberChanges:
         *,
         propose: Callable[[ConfChange, Done], None],
         ask_leader: Callable[[int, bytes, Done], None],
+        withdraw: Callable[[Done], None],
         read: Callable[[Reader], None],
     ) -> None:
         self._raft = raft
@@ -75,7 +95,9 @@ class MemberChanges:
         self._settings = settings
         self._propose = propose
         self._ask_leader = ask_leader
+        self._withdraw = withdraw
         self._read = read
+        self._taken: dict[_Taken, None] = {}
         self._requests: deque[_Request] = deque()
 
     def __len__(self) -> int:
@@ -83,22 +105,63 @@ class MemberChanges:
 
     # -- any member -----------------------------------------------------------------------------------------------
 
-    def request(self, change: ConfChange, done: Done) -> None:
+    def request(self, change: ConfChange, done: Done, timeout_seconds: float | None = None) -> None:
         """Carry out a change of one member.
 
         Args:
             change: made by one of the functions in :mod:`kvserver.node.core.membership`.
             done: gets the members after it, as a MemberListResponse without a header, or why there was no change.
+            timeout_seconds: how long the client waits, if it says so.
         """
+        tick_seconds = self._settings.election_timeout_seconds / self._settings.election_ticks
+        taken = _Taken(change, done, math.inf if timeout_seconds is None else timeout_seconds // tick_seconds)
+        self._taken[taken] = None
 
         def ready(error: KvError | None) -> None:
             error = error or self._refusal_of_repetition(change)
             if error is not None:
-                done(error)
-            else:
-                self._ask_leader(leader_calls.MEMBER_CHANGE, change.encode(), done)
+                self._end(taken, error)
+            elif taken in self._taken:
+                taken.leader_call = partial(self._end, taken)
+                self._ask_leader(leader_calls.MEMBER_CHANGE, change.encode(), taken.leader_call)
 
         self._read(ready)
+
+    def _end(self, taken: _Taken, result: Result) -> None:
+        if taken in self._taken:
+            del self._taken[taken]
+            taken.done(result)
+
+    def _tick_taken(self, taken: _Taken, is_leaderless: bool) -> None:
+        taken.ticks += 1
+        if taken.ticks >= taken.ticks_max:
+            self._give_up(taken)
+        elif taken.leader_call is None:
+            membership = self._machine.membership
+            is_late = taken.ticks >= self._settings.election_ticks // 2
+            if is_leaderless or (is_late and not _quorum_has_started(membership)):
+                self._end(taken, self._refusal_without_quorum(taken.change))
+
+    def _give_up(self, taken: _Taken) -> None:
+        """Keep a change from being made, unless it is in the log or with another member already."""
+        if taken.leader_call is not None:
+            self._withdraw(taken.leader_call)
+            for request in [request for request in self._requests if request.change == taken.change]:
+                self._requests.remove(request)
+                request.done(errors.NotLeaderError())  # whoever else asked for the same change asks again
+        self._end(taken, errors.DeadlineExceededError())
+
+    def _refusal_without_quorum(self, change: ConfChange) -> KvError:
+        """Return why a change is refused by a member that hears of too few others."""
+        membership = self._machine.membership
+        try:
+            if change.changes[0].type is ConfChangeType.ADD_NODE and not change.context:
+                membership.check(change)
+            if self._settings.strict_reconfig_check:
+                check_is_wise(membership, change, {self._raft.id})
+        except KvError as error:
+            return error
+        return errors.UnhealthyError()
 
     def _refusal_of_repetition(self, change: ConfChange) -> KvError | None:
         """Return what is wrong with a change that somebody else has made before."""
@@ -125,8 +188,10 @@ class MemberChanges:
         self._requests.append(_Request(change, done, heartbeats))
         self._advance()
 
-    def tick(self) -> None:
-        """Let one tick pass."""
+    def tick(self, is_leaderless: bool) -> None:
+        """Let one tick pass; ``is_leaderless`` says that there has been no leader for an election timeout."""
+        for taken in list(self._taken):
+            self._tick_taken(taken, is_leaderless)
         if not self._requests:
             return
         for request in self._requests:
@@ -290,6 +355,11 @@ def check_is_ready(learner_id: int, matches: Mapping[int, int], leader_id: int) 
         raise errors.MemberNotFoundError
     if matches[learner_id] < matches[leader_id] * LEARNER_READY_FRACTION:
         raise errors.LearnerNotReadyError
+
+
+def _quorum_has_started(membership: Membership) -> bool:
+    started = [_is_started(member) for member in membership.members() if not member.is_learner]
+    return 2 * sum(started) > len(started)
 
 
 def _is_started(member: Member) -> bool:
