@@ -18,6 +18,7 @@ from types import MappingProxyType
 from typing import cast
 
 from google.protobuf.descriptor import MethodDescriptor
+from tornado.httputil import HTTPHeaders
 
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, StoppedError
@@ -144,18 +145,19 @@ def build_routes(methods: Mapping[bytes, UnaryMethod | StreamMethod]) -> dict[st
     return routes
 
 
-def read_call_head(rpc: Rpc, headers: Mapping[str, str]) -> CallHead:
+def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
     """Return the metadata and the timeout that HTTP headers carry for an RPC.
 
-    ``Authorization`` and ``Grpc-Metadata-*`` become metadata, ``Grpc-Timeout`` the deadline.
+    ``Authorization`` and ``Grpc-Metadata-*`` become metadata, ``Grpc-Timeout`` the deadline. Of a repeated header the
+    first counts.
 
     Raises:
         BadTimeoutError: the timeout is not digits and a unit.
     """
     metadata: dict[bytes, bytes] = {}
     timeout_seconds = None
-    for name, value in headers.items():
-        lower = name.lower()
+    for name in headers:
+        lower, value = name.lower(), headers.get_list(name)[0]
         if lower == "authorization":
             metadata[b"authorization"] = value.encode("latin1")
         elif lower.startswith("grpc-metadata-"):

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class Metadata(Mapping[bytes, bytes]):
-    """Request metadata by lower-case name; ``-bin`` values are decoded when read, repeated names joined by commas."""
+    """Metadata by lower-case name; ``-bin`` values are decoded when read, of a repeated name the first counts."""
 
     __slots__ = ("_decoded", "_raw")
 
@@ -166,9 +166,7 @@ class HeadReader:
             if name.startswith(b":"):
                 malformed = malformed or name in pseudo or bool(metadata)
                 pseudo[name] = value
-            elif name in metadata:
-                metadata[name] += b"," + value
-            else:
+            elif name not in metadata:  # some clients send their token twice; etcd reads the first value of any name
                 malformed = malformed or name != name.lower() or name in (b"connection", b"transfer-encoding")
                 metadata[name] = value
         path = pseudo.get(b":path", b"")

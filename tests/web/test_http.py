@@ -218,6 +218,17 @@ async def test_headers_become_metadata() -> None:
 
 
 @pytest.mark.asyncio
+async def test_of_a_repeated_header_the_first_counts() -> None:
+    first = {"Authorization": "a", "Grpc-Metadata-Hasleader": "true", "Grpc-Timeout": "50S"}
+    async with serving() as served:
+        client = await served.connect()
+        await client.request("POST", "/v3/kv/put", b"{}", first | {name.lower(): "60S" for name in first})
+        (head,) = served.rpcs.heads
+        assert (head.metadata, head.timeout_seconds) == ({b"authorization": b"a", b"hasleader": b"true"}, 50)
+        await client.close()
+
+
+@pytest.mark.asyncio
 async def test_a_call_past_its_deadline_is_answered_once() -> None:
     async with serving() as served:
         client = await served.connect()

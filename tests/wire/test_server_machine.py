@@ -407,12 +407,12 @@ def test_changing_timeouts_give_each_call_its_own() -> None:
     )
 
 
-def test_repeated_metadata_is_joined() -> None:
+def test_of_repeated_metadata_the_first_value_counts() -> None:
     server = Server()
     fields = [(":method", "POST"), (":scheme", "http"), (":path", "/test.Echo/Hold"), (":authority", "x")]
     fields += [("content-type", "application/grpc"), ("a", "1"), ("a", "2")]
     server.feed(frame(HEADERS, 4, 1, bytes(server.encoder.encode(fields))) + frame(DATA, 1, 1, message(b"")))
-    assert server.calls[0][2].metadata[b"a"] == b"1,2"
+    assert server.calls[0][2].metadata[b"a"] == b"1"
 
 
 def test_a_malformed_timeout_fails_the_call() -> None:
