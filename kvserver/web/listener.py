@@ -5,7 +5,8 @@ connection: *waiting* for bytes (a reader callback on the loop, a deadline) -> *
 again after a growing pause, since a peeked socket stays readable) -> handed over, or closed: garbage, silence until the
 deadline, end of file.
 
-A connection to an ``https`` URL goes to ``handshakes`` at once, and comes back to be handed over.
+A connection to an ``https`` URL goes to ``handshakes`` at once, and comes back to be handed over. Where an ``http`` URL
+names the same port, it goes there when its first byte is that of TLS.
 
 Accepting never waits for any connection, and takes a bounded number at one go. It pauses when descriptors run out.
 
@@ -52,9 +53,10 @@ class ListenError(StartupError):
 class _Waiting:
     """An accepted connection that has not shown its protocol."""
 
-    __slots__ = ("deadline", "pause_seconds", "peer", "sock", "timer")
+    __slots__ = ("deadline", "handshakes", "pause_seconds", "peer", "sock", "timer")
 
-    def __init__(self, sock: socket.socket, peer: str, deadline: float) -> None:
+    def __init__(self, sock: socket.socket, peer: str, deadline: float, handshakes: Handshakes | None) -> None:
+        self.handshakes = handshakes  # where its port is an encrypted one too
         self.sock = sock
         self.peer = peer
         self.deadline = deadline
@@ -70,7 +72,7 @@ class Listener:
         urls: where to listen.
         grpc: takes gRPC connections; None: there is no gRPC here.
         http: takes HTTP connections; None: there is no HTTP here.
-        credentials: for the encrypted ones among the URLs; both kinds may stand side by side.
+        credentials: for the encrypted ones among the URLs; both kinds may stand side by side, on one port too.
         open_connections: how many connections were handed over and are still open.
         connections_max: accept no more than this many.
         reuse_port: set SO_REUSEPORT.
@@ -98,6 +100,7 @@ class Listener:
         self._reuse_port = reuse_port
         self._sockets: list[socket.socket] = []
         self._secure: set[socket.socket] = set()
+        self._plain: set[socket.socket] = set()
         self._dismissed: set[asyncio.Task[None]] = set()
         self._unix_paths: list[str] = []
         self._waiting: set[_Waiting] = set()
@@ -118,12 +121,17 @@ class Listener:
             ListenError: one cannot be bound; none is then.
         """
         urls = []
+        bound: dict[tuple[str, int, str], socket.socket] = {}
         try:
             for url in self._wanted:
                 address = address_of(url)
-                sock = self._bind_unix(url, address) if address.path else self._bind_tcp(url, address)
-                if address.secure:
-                    self._secure.add(sock)
+                if address.host == "localhost":
+                    address = address._replace(host="127.0.0.1")
+                place = (address.host, address.port, address.path)
+                sock = bound.get(place) if address.port or address.path else None  # each port 0 is another port
+                if sock is None:
+                    sock = bound[place] = (self._bind_unix if address.path else self._bind_tcp)(url, address)
+                (self._secure if address.secure else self._plain).add(sock)
                 if address.path:
                     urls.append(url)
                 else:
@@ -147,6 +155,7 @@ class Listener:
             timer.cancel()
         self._sockets.clear()
         self._secure.clear()
+        self._plain.clear()
         self._paused.clear()
         if self._handshakes is not None:
             self._handshakes.close()
@@ -167,7 +176,7 @@ class Listener:
     # -- binding ------------------------------------------------------------------------------------------------------
 
     def _bind_tcp(self, url: str, address: Address) -> socket.socket:
-        host = "127.0.0.1" if address.host == "localhost" else address.host
+        host = address.host
         if host in _WILDCARDS and socket.has_dualstack_ipv6():
             try:
                 return self._bind_host(url, "::", address.port, both_families=True)
@@ -249,10 +258,10 @@ class Listener:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             peer = peer_address(address)
-            if handshakes is not None:
+            if handshakes is not None and listening not in self._plain:
                 handshakes.begin(sock, peer)
                 continue
-            waiting = _Waiting(sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS)
+            waiting = _Waiting(sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS, handshakes)
             if not self._look(waiting):
                 self._waiting.add(waiting)
                 self._loop.add_reader(sock.fileno(), self._readable, waiting)
@@ -315,7 +324,9 @@ class Listener:
             self._note(waiting.peer, "ended after too little to tell its protocol", first)
             _close(sock)
             return True
-        if protocol == Protocol.TLS:
+        if protocol == Protocol.TLS and waiting.handshakes is not None:
+            waiting.handshakes.begin(sock, waiting.peer)
+        elif protocol == Protocol.TLS:
             self._note(waiting.peer, f"started a TLS handshake, but {PLAIN_PORT}", first)
             attend(sock, dismiss(sock, explanation(PLAIN_PORT)), self._dismissed)
         else:

@@ -205,8 +205,8 @@ class Raw:
 
 
 @asynccontextmanager
-async def serving(url: str = "http://127.0.0.1:0", **flags: object) -> AsyncIterator[Served]:
-    config = Config(listen_client_urls=(url,), **flags)  # type: ignore[arg-type]
+async def serving(url: str = "http://127.0.0.1:0", *more: str, **flags: object) -> AsyncIterator[Served]:
+    config = Config(listen_client_urls=(url, *more), **flags)  # type: ignore[arg-type]
     rpcs, node = Rpcs(), FakeNode()
     grpc = GrpcServer(rpcs.table())
     web = WebServer(config, cast(NodeService, node), methods=rpcs.table(), grpc_server=grpc)

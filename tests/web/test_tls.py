@@ -21,6 +21,7 @@ from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
 from kvserver.security.cert_directory import CertDirectory
 from kvserver.wire.client import GrpcConnection, GrpcError
 from tests.support.certificates import Pair, TestAuthority
+from tests.support.processes import free_port
 from tests.web.support import Raw, Served, serving
 
 HTTPS = "https://127.0.0.1:0"
@@ -40,7 +41,7 @@ async def secure(authority: TestAuthority, **flags: object) -> AsyncIterator[Ser
         yield served
 
 
-async def put_by_grpc(served: Served, context: ssl.SSLContext, value: bytes = b"v") -> None:
+async def put_by_grpc(served: Served, context: ssl.SSLContext | None, value: bytes = b"v") -> None:
     connection = await GrpcConnection.connect("127.0.0.1", served.port, ssl=context)
     try:
         request = PutRequest(key=b"k", value=value).SerializeToString()
@@ -50,7 +51,7 @@ async def put_by_grpc(served: Served, context: ssl.SSLContext, value: bytes = b"
         await connection.close()
 
 
-async def put_by_http(served: Served, context: ssl.SSLContext) -> None:
+async def put_by_http(served: Served, context: ssl.SSLContext | None) -> None:
     client = await served.connect(context)
     answer = await client.request("POST", "/v3/kv/put", b'{"key":"Zm9v"}')
     assert answer.status == 200
@@ -70,6 +71,27 @@ def test_all_protocols_are_served_on_one_encrypted_port(
             assert served.grpc.connections_accepted == 1
 
     run(main())
+
+
+@pytest.mark.asyncio
+async def test_one_port_is_plain_and_encrypted_when_urls_of_both_kinds_name_it(authority: TestAuthority) -> None:
+    pair, port = authority.server(), free_port()
+    urls = (f"http://127.0.0.1:{port}", f"https://localhost:{port}")
+    files = {"cert_file": str(pair.cert), "key_file": str(pair.key), "trusted_ca_file": str(authority.file)}
+    async with serving(*urls, advertise_client_urls=urls, client_cert_auth=True, **files) as served:
+        assert served.web.client_urls == urls
+        for context in (lambda: None, lambda: authority.context(authority.client("deploy"))):
+            await put_by_grpc(served, context())
+            await put_by_http(served, context())
+        assert served.rpcs.callers == ["", "", "deploy", ""]
+        assert isinstance(await refusal(served, authority.context()), ssl.SSLError)
+
+
+@pytest.mark.asyncio
+async def test_urls_with_port_0_get_a_port_each(authority: TestAuthority) -> None:
+    pair = authority.server()
+    async with serving(HTTPS, "http://127.0.0.1:0", cert_file=str(pair.cert), key_file=str(pair.key)) as served:
+        assert len({address_of(url).port for url in served.web.client_urls}) == 2
 
 
 @pytest.mark.asyncio
