@@ -2,7 +2,8 @@
 
 Exit codes are etcd's, as supervisors rely on them: 2 for a command line that cannot be read, 1 for a configuration or
 a start that fails and for a node that had to give up, 0 for ``--help`` and ``--version``; after SIGINT and SIGTERM the
-node stops gracefully and then ends by that signal (as process 1 of a container: with 0).
+node stops gracefully and then ends by that signal (as process 1 of a container: with 0). On SIGHUP it opens its
+log files anew, and goes on.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import fields
 from typing import TYPE_CHECKING
 
@@ -150,6 +152,21 @@ def set_up_logging(level: str = "info", log_format: str = "", outputs: Sequence[
     logging.getLogger("asyncio").setLevel(max(_LEVELS[level], logging.WARNING))
 
 
+def reopen_log_files() -> None:
+    """Open the log's files anew, after a rotation has renamed them; where that fails, the old file stays in use."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, logging.FileHandler):
+            try:
+                fresh = open(handler.baseFilename, "a", encoding=handler.encoding, errors=handler.errors)  # noqa: SIM115
+                with handler.lock or nullcontext():  # not setStream, which keeps the old file if its disk is full
+                    old, handler.stream = handler.stream, fresh
+                if old is not None:
+                    old.close()
+            except OSError as error:
+                log.error("failed to reopen a log file", extra={"path": handler.baseFilename, "error": str(error)})
+    log.info("received SIGHUP; going on")
+
+
 def version_text() -> str:
     """Return the lines of ``--version``; the first four are in the form that tools parse of etcd's."""
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
@@ -243,10 +260,13 @@ async def serve(config: Config) -> signal.Signals | None:
     Raises:
         StartupError: the node cannot start, or could not go on.
     """
+    loop = asyncio.get_running_loop()
+    if os.name == "posix":  # before the imports, which take a while
+        loop.add_signal_handler(signal.SIGHUP, reopen_log_files)
+
     from kvserver.runtime import spare_what_is_loaded
     from kvserver.server import Server
 
-    loop = asyncio.get_running_loop()
     stop: asyncio.Future[signal.Signals] = loop.create_future()
 
     def stop_by(received: signal.Signals) -> None:

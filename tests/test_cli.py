@@ -159,6 +159,27 @@ def test_a_node_is_ready_serves_and_ends_by_the_signal_that_stops_it(tmp_path: P
         assert '"level":"error"' not in rest
 
 
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_sighup_opens_log_files_anew_and_the_node_goes_on(tmp_path: Path, is_blocked: bool) -> None:
+    path, rotated = tmp_path / "node.log", tmp_path / "node.log.1"
+    with started(tmp_path, f"--log-outputs={path},stderr", "--listen-peer-urls=http://127.0.0.1:0") as (
+        process,
+        url,
+        _,
+    ):
+        path.rename(rotated)
+        if is_blocked:
+            path.mkdir()
+        process.send_signal(signal.SIGHUP)
+        assert process.stderr is not None
+        assert any("received SIGHUP" in line for line in process.stderr)
+        urllib.request.urlopen(url + "/health").close()
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(20) == -signal.SIGTERM
+    assert ("failed to reopen a log file" in rotated.read_text()) == is_blocked
+    assert "closed the node" in (rotated if is_blocked else path).read_text()
+
+
 def test_sigint_stops_it_too_and_console_format_is_for_people(tmp_path: Path) -> None:
     with started(tmp_path, "--log-format=console", "--enable-v2") as (process, _, lines):
         assert any("\tWARNING\t" in line and "enable-v2 has no effect" in line for line in lines)
