@@ -162,11 +162,7 @@ def test_a_node_is_ready_serves_and_ends_by_the_signal_that_stops_it(tmp_path: P
 @pytest.mark.parametrize("is_blocked", [False, True])
 def test_sighup_opens_log_files_anew_and_the_node_goes_on(tmp_path: Path, is_blocked: bool) -> None:
     path, rotated = tmp_path / "node.log", tmp_path / "node.log.1"
-    with started(tmp_path, f"--log-outputs={path},stderr", "--listen-peer-urls=http://127.0.0.1:0") as (
-        process,
-        url,
-        _,
-    ):
+    with started(tmp_path, f"--log-outputs={path},stderr") as (process, url, _):
         path.rename(rotated)
         if is_blocked:
             path.mkdir()
