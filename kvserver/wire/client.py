@@ -234,6 +234,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         keepalive_seconds: float | None = None,
         keepalive_timeout_seconds: float = _KEEPALIVE_TIMEOUT_SECONDS,
         limits: WireLimits | None = None,
+        socket_file: str = "",
     ) -> GrpcConnection:
         """Connect and wait for the server's greeting.
 
@@ -247,6 +248,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             keepalive_seconds: ping a server that is silent for so long while calls are open; at least 5 s for etcd.
             keepalive_timeout_seconds: how long that ping may stay unanswered.
             limits: bounds of the connection.
+            socket_file: a Unix socket to connect to instead of the port.
 
         Raises:
             GrpcError: UNAVAILABLE (not ``sent``): not connected in time, or not an HTTP/2 server.
@@ -272,9 +274,11 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
         try:
             async with asyncio.timeout(timeout_seconds):
-                _, connection = await loop.create_connection(
-                    make, host, port, ssl=ssl, server_hostname=server_name if ssl is not None else None
-                )
+                shown = None if ssl is None else host if server_name is None else server_name
+                if socket_file:
+                    _, connection = await loop.create_unix_connection(make, socket_file, ssl=ssl, server_hostname=shown)
+                else:
+                    _, connection = await loop.create_connection(make, host, port, ssl=ssl, server_hostname=shown)
                 await greeted
         except (OSError, TimeoutError) as error:
             if connection is not None and connection._transport is not None:

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
-from recipes.client.settings import ChannelConfig
+from recipes.client.settings import ChannelConfig, SocketFile
 from recipes.client.tls import why_refused
 from recipes.errors import UnavailableError
 
@@ -174,6 +174,7 @@ class Pool:
         connection = await GrpcConnection.connect(
             endpoint.host,
             endpoint.port,
+            socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
             ssl=config.tls_for(endpoint),
             server_name=config.server_name,
             timeout_seconds=config.dial_timeout_seconds,

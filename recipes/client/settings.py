@@ -11,6 +11,20 @@ from recipes.client.tls import Tls
 
 
 @dataclass(frozen=True, slots=True)
+class SocketFile(Endpoint):
+    """A server behind a Unix socket, as ``kvctl`` takes them.
+
+    Attributes:
+        path: The socket.
+    """
+
+    path: str = ""
+
+    def __str__(self) -> str:
+        return self.path
+
+
+@dataclass(frozen=True, slots=True)
 class ChannelConfig:
     """How to reach the servers.
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from kvserver.errors import CompactedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes.ctl.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.following import next_events
 from recipes.ctl.interrupts import Interrupts
 from recipes.ctl.invocation import Invocation
-from recipes.ctl.session import Claim, LeaseSession, first_created, next_events
 from recipes.ctl.transport import CallError, Client
 
 TTL_SECONDS = 60
@@ -25,57 +28,60 @@ def run(invocation: Invocation) -> None:
         raise bad_args("no proposal argument but -l not set")
     if count == 2 and listen:
         raise bad_args("proposal given but -l is set")
+    if not listen:
+        from recipes.ctl.session import holding
+
+        lost_text = "elect: session expired"
+        holding(invocation, invocation.args[1], TTL_SECONDS, lambda claim: claim.show_and_hold(invocation, lost_text))
+        return
     with Interrupts(client) as interrupts:
         try:
-            if listen:
-                _observe(invocation, client, interrupts)
-            else:
-                _campaign(invocation, client, interrupts)
+            _observe(invocation, client)
         except CallError as error:
-            if listen and interrupts.seen:
-                return
-            raise CommandError(EXIT_ERROR, str(error)) from None
+            if not interrupts.seen:
+                raise CommandError(EXIT_ERROR, str(error)) from None
 
 
-def _campaign(invocation: Invocation, client: Client, interrupts: Interrupts) -> None:
-    name, proposal = invocation.args
-    session = LeaseSession(client, TTL_SECONDS, invocation.timeout)
-    claim = Claim(client, session, name, proposal, invocation.timeout)
-    try:
-        claim.acquire()
-        mine = client.call("KV/Range", rpc_pb2.RangeRequest(key=claim.key), rpc_pb2.RangeResponse, invocation.timeout)
-        invocation.printer().get(mine)
-        invocation.stdout.flush()
-        client.wait(lambda: interrupts.seen or session.lost)
-        if session.lost:
-            raise CommandError(EXIT_ERROR, "elect: session expired")
-    finally:
-        client.interrupted = False
-        session.close()
-
-
-def _observe(invocation: Invocation, client: Client, interrupts: Interrupts) -> None:
-    prefix = invocation.args[0] + b"/"
+def _observe(invocation: Invocation, client: Client) -> None:
+    shown = None
     while True:
-        answer = client.call("KV/Range", first_created(prefix), rpc_pb2.RangeResponse, invocation.timeout)
-        if answer.kvs:
-            revision, leader = answer.header.revision, answer.kvs[0]
-        else:
-            revision, leader = _first_leader(client, prefix, answer.header.revision + 1)
-        header = answer.header
-        header.revision = revision
-        _show(invocation, header, leader)
-        key = leader.key
-        led = True
-        while led:
-            request = rpc_pb2.WatchCreateRequest(key=key, start_revision=revision + 1)
-            for event in next_events(client, request):
-                revision = event.kv.mod_revision
-                if event.type == kv_pb2.Event.DELETE:
-                    led = False
-                    break
-                header.revision = revision
-                _show(invocation, header, event.kv)
+        try:
+            for header, leader in _proclamations(client, invocation.args[0] + b"/", invocation.timeout):
+                if leader != shown:
+                    shown = leader
+                    _show(invocation, header, leader)
+        except CallError as error:
+            # A watch that was idle for long, and then cut, finds its revision gone.
+            if error.message != CompactedError.message:
+                raise
+
+
+def _proclamations(
+    client: Client, prefix: bytes, timeout: float
+) -> Iterator[tuple[rpc_pb2.ResponseHeader, kv_pb2.KeyValue]]:
+    """Yield the key of the present or next leader, and each change of it, until it is deleted."""
+    oldest = rpc_pb2.RangeRequest(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        sort_target=rpc_pb2.RangeRequest.CREATE,
+        sort_order=rpc_pb2.RangeRequest.ASCEND,
+        limit=1,
+    )
+    answer = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
+    header = answer.header
+    if answer.kvs:
+        leader = answer.kvs[0]
+    else:
+        header.revision, leader = _first_leader(client, prefix, header.revision + 1)
+    yield header, leader
+    while True:
+        for event in next_events(
+            client, rpc_pb2.WatchCreateRequest(key=leader.key, start_revision=header.revision + 1)
+        ):
+            if event.type == kv_pb2.Event.DELETE:
+                return
+            header.revision = event.kv.mod_revision
+            yield header, event.kv
 
 
 def _first_leader(client: Client, prefix: bytes, revision: int) -> tuple[int, kv_pb2.KeyValue]:

@@ -1,18 +1,17 @@
 """Watches that outlive connections: each resumes after the last event it told, with no gap and nothing twice.
 
 One stream carries all watches of a command. When it breaks it is made again, and every watch is created anew from its
-next revision. What a server cancels stays cancelled.
+next revision. What a server cancels stays cancelled, unless it wants a fresh token.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import INVALID_WATCH_ID
-from recipes.ctl.transport import CallError, Client, Stream
+from recipes.ctl.transport import CANCELLED_TEXT, CallError, Client, Stream
 
 
 class Watch:
@@ -72,10 +71,14 @@ class Watcher:
         while stream.messages:
             message = stream.messages.popleft()
             stream.grant()
-            self._take(rpc_pb2.WatchResponse.FromString(message))
+            response = rpc_pb2.WatchResponse.FromString(message)
+            if response.canceled and self._client.log_in_again(response.cancel_reason):
+                stream.cancel()
+                break
+            self._take(response)
         if stream.ended:
             error = stream.error
-            if error is not None and error.code != Code.UNAVAILABLE and error.sent:
+            if error is not None and error.sent and not self._client.recover(error.code, error.message):
                 raise CallError(error.code, error.message)
             self._stream = None
             self._client.pause()
@@ -144,14 +147,28 @@ def cancel_text(response: rpc_pb2.WatchResponse) -> str:
     return response.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
 
 
-def events_of(watch: Watch) -> Iterator[kv_pb2.Event]:
-    """Return the events a watch told, taking them.
+def next_events(client: Client, request: rpc_pb2.WatchCreateRequest) -> list[kv_pb2.Event]:
+    """Wait for what a watch tells next.
 
     Raises:
-        CallError: it was cancelled.
+        CallError: the watch failed, or the user interrupted.
     """
-    while watch.responses:
-        response = watch.responses.popleft()
-        if response.canceled:
-            raise CallError(Code.OUT_OF_RANGE, cancel_text(response))
-        yield from response.events
+    watcher = Watcher(client)
+    watch = watcher.add(request)
+
+    def told() -> bool:
+        watcher.pump()
+        return bool(watch.responses) or client.interrupted
+
+    try:
+        while True:
+            client.wait(told)
+            if client.interrupted:
+                raise CallError(Code.CANCELLED, CANCELLED_TEXT)
+            response = watch.responses.popleft()
+            if response.canceled:
+                raise CallError(Code.OUT_OF_RANGE, cancel_text(response))
+            if response.events:
+                return list(response.events)
+    finally:
+        watcher.close()

@@ -58,6 +58,16 @@ def _streamed(client: Client, request: rpc_pb2.RangeRequest, timeout: float) -> 
         CallError: it failed.
     """
     deadline = time.monotonic() + timeout
+    for _ in client.targets:
+        try:
+            return _merged_parts(client, request, deadline)
+        except CallError as error:
+            if not client.recover(error.code, error.message):
+                raise
+    return _merged_parts(client, request, deadline)
+
+
+def _merged_parts(client: Client, request: rpc_pb2.RangeRequest, deadline: float) -> rpc_pb2.RangeResponse:
     stream = client.stream("KV/RangeStream", deadline)
     stream.send(request)
     stream.end_sending()

@@ -20,6 +20,7 @@ from recipes.ctl.gotext import raw
 
 if TYPE_CHECKING:
     from recipes.ctl.printers.base import Printer
+    from recipes.ctl.programs import Program
     from recipes.ctl.transport import Client
 
 
@@ -172,16 +173,16 @@ class Invocation:
 
     # programs that commands start
 
-    def run_program(self, arguments: list[str], environ: Mapping[str, str]) -> int:
-        """Run a program on our output streams while the connection stays alive; answer its exit status.
+    def start_program(self, arguments: list[str], environ: Mapping[str, str]) -> Program:
+        """Start a program on our output streams.
 
         Raises:
             OSError: it cannot be started.
         """
-        from recipes.ctl.programs import run_program
+        from recipes.ctl.programs import Program
 
         self.stdout.flush()
-        return run_program(arguments, {**self.environ, **environ}, self.stdout, self.stderr, self._client)
+        return Program(arguments, {**self.environ, **environ}, self.stdout, self.stderr)
 
 
 def system_streams() -> tuple[BinaryIO, BinaryIO, BinaryIO]:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 
-from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes.ctl.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.gotext import parse_int
 from recipes.ctl.invocation import Invocation
-from recipes.ctl.transport import RETRY_SECONDS, CallError, Client
+from recipes.ctl.transport import CallError, Client
 
 NOT_FOUND_TEXT = "etcdserver: requested lease not found"
 
@@ -103,19 +102,26 @@ def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.Leas
     Raises:
         CommandError: the server refuses.
     """
-    while True:
-        try:
-            stream = client.stream("Lease/LeaseKeepAlive", deadline)
-            stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
-            message = client.receive(stream, deadline)
-            stream.cancel()
-        except CallError as error:
-            if error.code != Code.UNAVAILABLE:
-                raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
-            message = None
-        if message is not None:
-            return rpc_pb2.LeaseKeepAliveResponse.FromString(message)
-        client.wait(lambda: False, time.monotonic() + RETRY_SECONDS)
+    try:
+        while (message := _try_renewal(client, lease_id, deadline)) is None:
+            client.pause(deadline)
+    except CallError as error:
+        raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
+    return rpc_pb2.LeaseKeepAliveResponse.FromString(message)
+
+
+def _try_renewal(client: Client, lease_id: int, deadline: float | None) -> bytes | None:
+    """Return the answer to one renewal, None if it is worth trying again."""
+    stream = client.stream("Lease/LeaseKeepAlive", deadline)
+    stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
+    try:
+        message = client.receive(stream, deadline)
+    except CallError as error:
+        if not client.recover(error.code, error.message):
+            raise
+        return None
+    stream.cancel()
+    return message
 
 
 def _lease_id(word: str) -> int:

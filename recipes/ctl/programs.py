@@ -1,4 +1,4 @@
-"""Running the programs that ``lock`` and ``watch`` start, without letting the connection or a lease die meanwhile."""
+"""Running the programs that ``lock`` and ``watch`` start, without letting the connection die meanwhile."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ if TYPE_CHECKING:
     from recipes.ctl.transport import Client
 
 
-def run_program(
-    arguments: list[str], environ: Mapping[str, str], stdout: BinaryIO, stderr: BinaryIO, client: Client | None
-) -> int:
-    """Run a program to its end.
+class Program:
+    """A program that runs.
 
     Its output goes where ours goes. Streams without a file descriptor get it when the program has ended.
 
@@ -23,38 +21,49 @@ def run_program(
         environ: Its environment.
         stdout: Our standard output.
         stderr: Our standard error.
-        client: What to keep going meanwhile.
-
-    Returns:
-        Its exit status, negative for a signal.
 
     Raises:
         OSError: it cannot be started.
     """
-    out, err = _descriptor(stdout), _descriptor(stderr)
-    process = subprocess.Popen(
-        arguments,
-        env=environ,
-        stdout=subprocess.PIPE if out is None else out,
-        stderr=subprocess.PIPE if err is None else err,
-    )
-    captured: list[tuple[bytes, bytes]] = []
 
-    def wait() -> None:
-        captured.append(process.communicate())
-        if client is not None:
+    def __init__(self, arguments: list[str], environ: Mapping[str, str], stdout: BinaryIO, stderr: BinaryIO) -> None:
+        self.terminated = False
+        self._streams = (stdout, stderr)
+        out, err = _descriptor(stdout), _descriptor(stderr)
+        self._process = subprocess.Popen(
+            arguments,
+            env=environ,
+            stdout=subprocess.PIPE if out is None else out,
+            stderr=subprocess.PIPE if err is None else err,
+        )
+
+    def terminate(self) -> None:
+        """Send it SIGTERM, once: many programs take a second one as the order to drop their work."""
+        if not self.terminated:
+            self.terminated = True
+            self._process.terminate()
+
+    def wait(self, client: Client | None = None) -> int:
+        """Return its exit status, negative for a signal, and keep ``client`` going until then."""
+        captured = self._process.communicate() if client is None else self._wait_beside(client)
+        for stream, text in zip(self._streams, captured, strict=True):
+            if text:
+                stream.write(text)
+                stream.flush()
+        return self._process.returncode
+
+    def _wait_beside(self, client: Client) -> tuple[bytes, bytes]:
+        captured: list[tuple[bytes, bytes]] = []
+
+        def wait() -> None:
+            captured.append(self._process.communicate())
             client.wake()
 
-    waiter = threading.Thread(target=wait, daemon=True)
-    waiter.start()
-    if client is not None:
+        waiter = threading.Thread(target=wait, daemon=True)
+        waiter.start()
         client.wait(lambda: bool(captured))
-    waiter.join()
-    for stream, text in zip((stdout, stderr), captured[0], strict=True):
-        if text:
-            stream.write(text)
-            stream.flush()
-    return process.returncode
+        waiter.join()
+        return captured[0]
 
 
 def _descriptor(stream: BinaryIO) -> int | None:

@@ -4,10 +4,11 @@ The frames are those of :mod:`kvserver.wire`'s client machine; this is a third s
 because a command that makes one call should not spend most of its time on importing an event loop.
 
 Rules for failures, as in the other client: what surely did not reach a server is sent again until the deadline; what
-only reads is also sent again when a server is unavailable; anything else fails with the server's own code and text.
+only reads is also sent again when a server is unavailable. So is what another member or a fresh token may mend
+(:mod:`recipes._base.remedies`). Anything else fails with the server's own code and text.
 
 Nothing happens between calls: whoever waits (for an answer, an event, a child process) does it in :meth:`Client.wait`,
-which keeps the connection and the ``background`` duty (a lease) going.
+which keeps the connection going.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
 
@@ -29,6 +30,7 @@ from kvserver.wire.client_machine import CallStream, ClientConnection
 from kvserver.wire.faults import GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
+from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, wants_login, wants_other_member
 from recipes.ctl.exits import EXIT_BAD_CONNECTION, CommandError
 
 if TYPE_CHECKING:
@@ -54,8 +56,14 @@ REFUSALS_MAX = 25
 DEADLINE_TEXT = "context deadline exceeded"
 CANCELLED_TEXT = "context canceled"
 
+_AUTHENTICATE = "Auth/Authenticate"
+
+_CUT = frozenset({Code.INTERNAL, Code.CANCELLED})
+"""What the reset of a stream comes to, with which proxies end one that is idle."""
+
 READ_ONLY = frozenset(
     {
+        _AUTHENTICATE,
         "KV/Range",
         "Lease/LeaseTimeToLive",
         "Lease/LeaseLeases",
@@ -127,16 +135,6 @@ class Credentials:
     def __init__(self, user: str, password: str) -> None:
         self.user = user
         self.password = password
-
-
-class Duty(Protocol):
-    """Something that must be done now and then while a command waits."""
-
-    def due(self) -> float:
-        """Return when, on the monotonic clock."""
-
-    def do(self) -> None:
-        """Do what is due; called often, also when nothing is."""
 
 
 class _Unary:
@@ -345,12 +343,11 @@ class Client:
         self.endpoints = endpoints
         self._request_bytes_max = request_bytes_max
         self._answer_bytes_max = answer_bytes_max
-        self.background: Duty | None = None
         self.interrupted = False
         self.tls = tls
-        self._targets = [Target(endpoint, tls is not None) for endpoint in endpoints]
-        self._credentials = credentials
-        self._metadata: tuple[tuple[bytes, bytes], ...] = ((b"token", token.encode()),) if token else ()
+        self.targets = [Target(endpoint, tls is not None) for endpoint in endpoints]
+        self.credentials = credentials
+        self.token = token.encode()
         self.missing_right = ""
         """What the user lacked for the last call that was refused for want of a right."""
         self._dial_timeout = dial_timeout
@@ -368,7 +365,7 @@ class Client:
         client = Client(
             [endpoint],
             tls=self.tls,
-            credentials=self._credentials,
+            credentials=self.credentials,
             dial_timeout=self._dial_timeout,
             keepalive_seconds=self._keepalive[0],
             keepalive_timeout_seconds=self._keepalive[1],
@@ -376,8 +373,12 @@ class Client:
             request_bytes_max=self._request_bytes_max,
             answer_bytes_max=self._answer_bytes_max,
         )
-        client._metadata = self._metadata
+        client.token = self.token
         return client
+
+    @property
+    def _metadata(self) -> tuple[tuple[bytes, bytes], ...]:
+        return ((b"token", self.token),) if self.token else ()
 
     # calls
 
@@ -413,17 +414,20 @@ class Client:
             error = unary.error
             assert error is not None
             unavailable = error.code == Code.UNAVAILABLE and method in READ_ONLY
+            unavailable |= self._has_other_member_for(error.message)
             refusals += error.sent
+            if refusals < REFUSALS_MAX and method != _AUTHENTICATE and self.log_in_again(error.message, remaining):
+                continue
             if error.sent and (not unavailable or refusals == REFUSALS_MAX):
                 if error.code == Code.PERMISSION_DENIED:
                     from recipes.client.refusals import missing_right
 
-                    user = "" if self._credentials is None else self._credentials.user
+                    user = "" if self.credentials is None else self.credentials.user
                     self.missing_right = missing_right(path, payload, user)
                 raise CallError(error.code, error.message)
-            if not error.sent or not connection.usable or len(self._targets) > 1:
+            if not error.sent or not connection.usable or len(self.targets) > 1:
                 self._leave(connection)  # the next server may be in a better position, as a learner's neighbours are
-            if error.sent and refusals % len(self._targets) == 0:
+            if error.sent and refusals % len(self.targets) == 0:
                 self.pause(deadline)
 
     def stream(self, method: str, deadline: float | None = None, *, needs_leader: bool = True) -> Stream:
@@ -465,30 +469,61 @@ class Client:
         Raises:
             CommandError: the server refuses them, or none is reached.
         """
-        credentials = self._credentials
-        if credentials is None:
-            return
+        if self.credentials is not None:
+            try:
+                self._log_in(self.credentials, self._dial_timeout)
+            except CallError as error:
+                raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
+
+    def _log_in(self, credentials: Credentials, timeout: float | None) -> None:
+        self.token = b""
         request = rpc_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
         try:
-            answer = self.call("Auth/Authenticate", request, rpc_pb2.AuthenticateResponse, self._dial_timeout)
+            self.token = self.call(_AUTHENTICATE, request, rpc_pb2.AuthenticateResponse, timeout).token.encode()
         except CallError as error:
-            if error.message == "etcdserver: authentication is not enabled":
-                return
-            raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
-        self._metadata = ((b"token", answer.token.encode()),)
+            if error.message != AUTH_DISABLED_TEXT:
+                raise
+
+    # failures
+
+    def log_in_again(self, refusal: str, timeout: float | None = None) -> bool:
+        """Get a fresh token if a refusal asks for one; return whether it is worth trying again.
+
+        Raises:
+            CallError: the servers refuse user or password.
+        """
+        had_token = bool(self.token)
+        if self.credentials is None or not wants_login(refusal, had_token=had_token):
+            return False
+        try:
+            self._log_in(self.credentials, timeout)
+        except CallError as error:
+            if error.code not in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED):
+                raise
+            return True  # the next refusal leads here again
+        return had_token or bool(self.token)
+
+    def recover(self, code: int, message: str) -> bool:
+        """Go to the next server, or log in again, as the end of a stream demands; return whether to open another.
+
+        Raises:
+            CallError: the servers refuse user or password.
+        """
+        if self._has_other_member_for(message):
+            if self._connection is not None:
+                self._leave(self._connection)
+            return True
+        passes = code == Code.UNAVAILABLE or (wants_other_member(message) and message != LEARNER_TEXT)
+        return passes or code in _CUT or self.log_in_again(message)
+
+    def _has_other_member_for(self, refusal: str) -> bool:
+        return len(self.targets) > 1 and wants_other_member(refusal)
 
     # waiting
 
     def wait(self, until: Callable[[], bool], deadline: float | None = None) -> bool:
         """Keep things going until ``until()`` holds; return False when the deadline passed first."""
         while True:
-            duty = self.background
-            if duty is not None:
-                self.background = None  # its own calls wait too, without coming back here
-                try:
-                    duty.do()
-                finally:
-                    self.background = duty
             if until():
                 return True
             # Only now: asking may have connected, or given it something to send.
@@ -500,7 +535,7 @@ class Client:
             now = time.monotonic()
             if deadline is not None and now >= deadline:
                 return False
-            times = [moment for moment in (deadline, duty.due() if duty else None) if moment is not None]
+            times = [] if deadline is None else [deadline]
             if connection is not None and connection.machine.stream_count:
                 times.append(now + 1.0)
             self._select(max(0.0, min(times) - now) if times else None, connection)
@@ -538,6 +573,14 @@ class Client:
 
     # connections
 
+    def reach(self, timeout: float) -> None:
+        """Find out that a server is there, and hang up.
+
+        Raises:
+            CallError: none is; why, was told as a warning.
+        """
+        self._leave(self._connect(time.monotonic() + timeout))
+
     def _connect(self, deadline: float | None) -> Connection:
         while True:
             connection = self._connection
@@ -545,8 +588,8 @@ class Client:
                 if connection.usable:
                     return connection
                 self._leave(connection)
-            for _ in self._targets:
-                target = self._targets[self._next % len(self._targets)]
+            for _ in self.targets:
+                target = self.targets[self._next % len(self.targets)]
                 limit = self._dial_timeout
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))

@@ -584,7 +584,10 @@ def build(program: str = "kvctl") -> Command:
                 "lock <lockname> [exec-command arg1 arg2 ...]",
                 "Acquires a named lock",
                 "recipes.ctl.lock:run",
-                flags=(Flag("ttl", 10, "timeout for session"),),
+                flags=(
+                    Flag("ttl", 10, "timeout for session"),
+                    Flag("stop-on-loss", False, "send SIGTERM to the command when the lock is lost, and fail"),
+                ),
                 group=CONCURRENCY,
             ),
             Command(

@@ -152,7 +152,7 @@ def _run_program(invocation: Invocation, program: list[str], revision: int, even
         "ETCD_WATCH_VALUE": quote(event.kv.value),
     }
     try:
-        status = invocation.run_program(program, environ)
+        status = invocation.start_program(program, environ).wait(invocation.client())
         reason = f"exit status {status}" if status > 0 else f"signal: {-status}"
     except OSError as error:
         status, reason = 1, f'exec: "{program[0]}": {os.strerror(error.errno or 0).lower()}'
