@@ -1,52 +1,43 @@
 """Taking jobs from a queue: claims that live as long as their consumer.
 
-Keys and order are those of :mod:`recipes._base.queue_store`. A claim is one txn: if the item is still there, nobody
-else has it and its tries are as they were read, the txn writes the leased claim and counts the try. Because each claim
-changes the tries, an attempt that arrives late, after somebody else had the item, fails.
+Keys and order are those of :mod:`recipes._base.queue_store`; :mod:`recipes._base.queue_head` finds free items, and
+:mod:`recipes._base.queue_claims` claims them.
 
 A consumer that finds nothing waits in line. The first in line watches the queue, and leaves the line with its job; so
-an item wakes one consumer, not all.
+an item wakes one consumer, not all. A consumer whose rivals take all that it tries waits in the same line: however many
+consumers there are, only about as many compete as can win.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import secrets
 from collections.abc import Sequence
-from dataclasses import replace
+from datetime import timedelta
 from typing import Self
 
 from recipes._base.arguments import Within, default_owner
 from recipes._base.contender import Contender
 from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import Openable
-from recipes._base.queue_store import CHOICES, Arrivals, Place, QueueLike, Tries
+from recipes._base.queue_claims import Claimed, Claimer
+from recipes._base.queue_head import FREE_ITEMS, Outlook, QueueLike
+from recipes._base.queue_store import Arrivals
 from recipes._base.safe_writes import finish
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.forking import Origin
-from recipes.client.txn import CreateRevision, Get, ModRevision, Put
 from recipes.errors import (
     AcquireTimeoutError,
     ClientError,
-    DeadlineExceededError,
-    LeaseNotFoundError,
-    OutcomeUnknownError,
     SessionLostError,
-    UnavailableError,
-    may_have_written,
     may_pass,
 )
 from recipes.job import Claim, Job, QueueItem
-from recipes.session import Attempts, Session, check_ttl
+from recipes.session import Session, check_ttl
 
 logger = logging.getLogger(__name__)
-
-UNIQUE_BYTES = 6
-"""Random bytes in a claim's value: an attempt recognises itself."""
 
 LOOK_SECONDS_MAX = 60.0
 """The first in line looks at least so often, since the clock that tells what is due may be set."""
@@ -68,7 +59,13 @@ class Consumer(Openable):
     """
 
     def __init__(
-        self, queue: QueueLike, client: Client, *, ttl: int, owner: str | None, kind: type[Job] | None = None
+        self,
+        queue: QueueLike,
+        client: Client,
+        *,
+        ttl: int | timedelta,
+        owner: str | None,
+        kind: type[Job] | None = None,
     ) -> None:
         self._queue = queue
         self._store = queue._store
@@ -80,8 +77,9 @@ class Consumer(Openable):
         self._opening = asyncio.Lock()
         self._origin: Origin | None = None
         self._closed = False
+        self._spare: Claimer | None = None  # knows from the last claim whether there are rivals
 
-    async def claim(self, *, timeout: float | None = None) -> Job:
+    async def claim(self, *, timeout: float | timedelta | None = None) -> Job:
         """Wait for the next job. Several tasks may wait; outages are waited out.
 
         Args:
@@ -103,7 +101,7 @@ class Consumer(Openable):
         """
 
         async def take() -> Job | None:
-            return await self._take_first(await self._live_session())
+            return await self._take(await self._live_session(), insist=True)
 
         async def undo(job: Job | None) -> None:
             await give_back([] if job is None else [job])
@@ -125,21 +123,13 @@ class Consumer(Openable):
         return await opening(self._client, self._claim(), lambda job: give_back([job]))
 
     async def _claim(self) -> Job:
-        backoff = Backoff()
-        told = False
+        setbacks = Setbacks(self)
         while True:
             try:
                 session = await self._live_session()
-                return await self._take_first(session) or await self._wait_in_line(session)
-            except SessionLostError as error:
-                if not self._closed:
-                    logger.info("queue %r: %s", self._store.name, error)
-            except ClientError as error:
-                if not may_pass(error):
-                    raise
-                logger.log(logging.INFO if told else logging.WARNING, "queue %r: %s; going on", self._store.name, error)
-                told = True
-            await backoff.pause()
+                return await self._take(session, insist=False) or await self._wait_in_line(session)
+            except (SessionLostError, ClientError) as error:
+                await setbacks.wait_out(error)
 
     async def _live_session(self) -> Session:
         async with self._opening:
@@ -157,121 +147,79 @@ class Consumer(Openable):
 
     # claiming
 
-    async def _take_first(self, session: Session, free: Sequence[Place] | None = None) -> Job | None:
-        """Claim the first free item; after a lost race one of the first few, so that competitors part."""
-        crowd = 1
-        if free is None:
-            free = (await self._store.look()).free
-        while free:
-            if (job := await self._take(free[random.randrange(min(crowd, len(free)))], session)) is not None:
-                return job
-            crowd = min(4 * crowd, CHOICES)
-            free = (await self._store.look()).free
-        return None
+    def _new_claimer(self) -> Claimer:
+        return Claimer(self._store, self._queue._head, self._owner)
 
-    async def _take(self, place: Place, session: Session) -> Job | None:
+    def _job(self, claimed: Claimed, session: Session) -> Job:
+        place, tries = claimed.place, claimed.tries
+        claim = Claim(self._client, self._store.claim_key(place.id), claimed.token)
+        item = QueueItem(place.id, claimed.value, place.priority, tries.count, tries.error)
+        return self._kind(self._queue, claim, session, place, item)
+
+    async def _take(self, session: Session, outlook: Outlook | None = None, *, insist: bool) -> Job | None:
+        """Claim the next item; return None if there is none.
+
+        Args:
+            session: What keeps the claim.
+            outlook: What a look has just shown.
+            insist: Go on among too many rivals, instead of returning None.
+        """
+        claimer, self._spare = self._spare or self._new_claimer(), None
+        candidates = claimer.candidates
         taken: list[Job] = []
-        try:
-            await finish(self._attempt(place, session, taken))
-        except BaseException:
-            await finish(give_back(taken))
-            raise
-        return taken[0] if taken else None
 
-    async def _attempt(self, place: Place, session: Session, taken: list[Job]) -> None:
-        """Claim an item, unless somebody else does."""
-        store = self._store
-        claim, counted = store.claim_key(place.id), store.tries_key(place.id)
-        name = f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}"
-        look = [Get(claim), Get(counted), Get(place.key)]
-        tries = Tries()
-        refusal: ClientError | None = None
-        attempts = Attempts(session)
-        while True:
-            session.check()
+        async def attempt() -> None:
+            taken.extend(self._job(claimed, session) for claimed in await claimer.claim(session, 1) or ())
+
+        if outlook is None:
+            await claimer.look(1)
+        else:
+            candidates.learn(outlook)
+        while candidates.free:
             try:
-                if refusal is None:
-                    result = await self._client.txn(
-                        when=[
-                            CreateRevision(place.key) == place.create_revision,
-                            CreateRevision(claim) == 0,
-                            ModRevision(counted) == tries.mod_revision,
-                        ],
-                        then=[
-                            *look,
-                            Put(claim, name, lease=session),
-                            Put(counted, replace(tries, count=tries.count + 1).encode()),
-                        ],
-                        otherwise=look,
-                        timeout=attempts.timeout,
-                    )
-                    found = [result.range(index).first for index in range(3)]
-                    succeeded = result.succeeded
-                else:  # a store without room may refuse txns that only read, too
-                    found = [(await self._client.range(get.key, timeout=attempts.timeout)).first for get in look]
-                    succeeded = False
-            except LeaseNotFoundError:
-                session.probe()
-                raise SessionLostError(f"queue {store.name!r}: the consumer's lease expired or was revoked") from None
-            except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; trying again", claim, error)
-                await attempts.pause()
-                continue
-            except ClientError as error:
-                if not may_have_written(error):
-                    raise
-                refusal = error
-                continue
-            owner, record, item = found
-            if owner is not None and owner.text == name:  # an earlier attempt did it
-                token, tries = owner.create_revision, Tries.decode(record)
-            elif refusal is not None:
-                raise refusal
-            elif succeeded:
-                token, tries = result.revision, replace(tries, count=tries.count + 1)
-            elif owner is not None or item is None or item.create_revision != place.create_revision:
-                return
-            else:
-                tries = Tries.decode(record)
-                if tries.count >= store.max_tries:
-                    await store.give_up(place, item.value, tries)
-                    return
-                continue
-            if item is not None:
-                claimed = QueueItem(place.id, item.value, place.priority, tries.count, tries.error)
-                taken.append(self._kind(self._queue, Claim(self._client, claim, token), session, place, claimed))
-            return
+                await finish(attempt())
+            except BaseException:
+                await finish(give_back(taken))
+                raise
+            if taken or (candidates.crowded and not insist):
+                break
+            if not candidates.suffice(1):
+                await claimer.look(1)
+        self._spare = claimer
+        return taken[0] if taken else None
 
     # waiting
 
+    def _line(self, session: Session) -> Contender:
+        return Contender(self._client, f"{self._store.base}waiting", session, self._owner)
+
     async def _wait_in_line(self, session: Session) -> Job:
-        line = Contender(self._client, f"{self._store.base}waiting", session, self._owner)
+        line = self._line(session)
         taken: list[Job] = []
         try:
             if not await line.enter():
                 await line.wait_until_first()
-            taken.append(await self._wait_for_item(session))
+            while not taken:
+                if job := await self._take(session, await self._until_free(session, FREE_ITEMS), insist=True):
+                    taken.append(job)
             await line.leave()
         except BaseException:
             await finish(give_back(taken, line))
             raise
         return taken[0]
 
-    async def _wait_for_item(self, session: Session) -> Job:
-        """Watch the queue and take the next item; for the first in line."""
+    async def _until_free(self, session: Session, to_read: int) -> Outlook:
+        """Watch the queue until an item is free; for the first in line."""
         arrivals = Arrivals(self._client, self._store.base)
         session.add_listener(arrivals.session_changed)
         try:
             while True:
                 session.check()
                 arrivals.changed.clear()
-                outlook = await self._store.look()
-                arrivals.follow(outlook.revision + 1)
+                outlook = await self._queue._head.look(to_read)
                 if outlook.free:
-                    job = await self._take_first(session, outlook.free)
-                    if job is not None:
-                        return job
-                    continue
+                    return outlook
+                arrivals.follow(outlook.revision + 1)
                 seconds = LOOK_SECONDS_MAX
                 if outlook.due_seconds is not None:
                     seconds = min(seconds, outlook.due_seconds + 0.001)
@@ -315,12 +263,41 @@ class Consumer(Openable):
         return f"Consumer({self._store.name!r}, {self._owner!r})"
 
 
+class Setbacks:
+    """What a consumer does about errors that come in a row: it says so once, and pauses ever longer."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._backoff = Backoff()
+        self._told = False
+
+    def reset(self) -> None:
+        """Take note that something has worked."""
+        self._backoff.reset()
+        self._told = False
+
+    async def wait_out(self, error: SessionLostError | ClientError) -> None:
+        """Pause after an error; raise it if it will not pass."""
+        name = self._consumer._store.name
+        if isinstance(error, ClientError):
+            if not may_pass(error):
+                raise error
+            logger.log(logging.INFO if self._told else logging.WARNING, "queue %r: %s; going on", name, error)
+            self._told = True
+        elif not self._consumer._closed:
+            logger.info("queue %r: %s", name, error)
+        await self._backoff.pause()
+
+
 async def give_back(jobs: Sequence[Job], line: Contender | None = None) -> None:
     """Give back jobs that nobody will get, and leave the line."""
-    for job in jobs:
+
+    async def release(job: Job) -> None:
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
             logger.info("%s; its lease gives it back", error)
+
+    await asyncio.gather(*map(release, jobs))
     if line is not None:
         await line.abandon(end_session=False)

@@ -14,20 +14,23 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from types import TracebackType
 from typing import Self, overload
 
 from kvserver.errors import Code
-from recipes._base.arguments import number
+from recipes._base.arguments import duration
 from recipes._base.holding import Body, Held
 from recipes._base.in_time import closing, opening
+from recipes._base.lifecycle import any_thread
 from recipes._base.models import Model, parse_model
-from recipes._base.queue_store import Place, QueueLike, Tries
+from recipes._base.queue_head import QueueLike
+from recipes._base.queue_store import Place, Tries
 from recipes._base.safe_writes import fence, finish
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.keys import to_bytes
-from recipes.client.txn import Compare, Delete, Operation, Put
+from recipes.client.txn import Compare, Delete, Operation, Put, Txn
 from recipes.client.types import Json
 from recipes.errors import (
     ClientError,
@@ -50,6 +53,8 @@ RETRY_FACTOR = 4
 
 RETRY_SECONDS_MAX = 3600.0
 """The longest pause before a next try."""
+
+_ACKNOWLEDGED = "acknowledged"
 
 
 def retry_seconds(first: float, tries: int) -> float:
@@ -142,18 +147,23 @@ class Job(Held):
         self._place = place
         self._settled = ""
         self._body: Body | None = None
+        self._hand_in: Callable[[Job], bool] | None = None  # takes over the acknowledgement: recipes._slots
+        self._doubt: OutcomeUnknownError | None = None
 
     @property
+    @any_thread
     def id(self) -> str:
         """The item's id; the same at every try."""
         return self.item.id
 
     @property
+    @any_thread
     def value(self) -> bytes:
         """What was put."""
         return self.item.value
 
     @property
+    @any_thread
     def text(self) -> str:
         """What was put, as UTF-8 text."""
         return self.item.text
@@ -176,6 +186,7 @@ class Job(Held):
         return self.item.json() if model is None else self.item.json(model)
 
     @property
+    @any_thread
     def tries(self) -> int:
         """Which try this is, from 1."""
         return self.item.tries
@@ -195,10 +206,26 @@ class Job(Held):
             OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
             NotHeldError: the job was acknowledged or given back already.
         """
-        done = [Delete(self._place.key), Delete(self._store.tries_key(self.id)), *then]
-        return await self._settle("acknowledged", done, kept=self._outcome())
+        return await self._settle(_ACKNOWLEDGED, [*self._removal(), *then], kept=self._outcome())
 
-    async def nack(self, error: str = "", *, delay: float = 0) -> None:
+    def _removal(self) -> list[Operation]:
+        return [Delete(self._place.key), Delete(self._store.tries_key(self.id))]
+
+    @property
+    def _is_acknowledged(self) -> bool:
+        return self._settled == _ACKNOWLEDGED
+
+    async def _ack_txn(self) -> Txn:
+        """Return the acknowledgement of a job that was handed in, as a part of another txn."""
+        outcome = await self._store.kept.attached(self._outcome())
+        return Txn([self.guard()], [Delete(self._contender.key), *self._removal(), *self._ending(), *outcome])
+
+    async def _ack_alone(self, doubt: OutcomeUnknownError | None) -> None:
+        """Acknowledge a job that was handed in; ``doubt`` is the error of a txn that may have done so."""
+        self._doubt = doubt
+        await self._write(self._removal(), 0, self._outcome())
+
+    async def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
         last try.
 
@@ -209,7 +236,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
-        number("delay", delay, zero=True, most=DELAY_SECONDS_MAX, unit="seconds")
+        delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
         store, place = self._store, self._place
         tries = Tries(self.tries, error)
         if self.tries < store.max_tries:
@@ -233,6 +260,9 @@ class Job(Held):
         self.check()
         self._settled = how
         self._dismiss()
+        return await self._write(then, delay, kept)
+
+    async def _write(self, then: Sequence[Operation], delay: float, kept: Sequence[Put]) -> int:
         try:
             end = self._end([Delete(self._contender.key), *then, *self._ending()], delay, kept)
             return await opening(self._client, finish(end))
@@ -267,10 +297,14 @@ class Job(Held):
         """Return what a kind of job leaves behind when it is acknowledged."""
         return ()
 
+    def _is_light(self) -> bool:
+        """Return whether the outcome is small enough to share a request with those of many other jobs."""
+        return True
+
     async def _commit(self, then: Sequence[Operation]) -> int:
         """End the claim and do the rest, once, within the life of the session."""
         attempts = Attempts(self.session)
-        unknown: OutcomeUnknownError | None = None
+        unknown = self._doubt
         while self.session.state is not SessionState.LOST:
             try:
                 result = await self._client.txn(when=[self.guard()], then=then, timeout=attempts.timeout)
@@ -333,7 +367,11 @@ class Job(Held):
         if self._settled:
             return
         if error is None:
-            await self.ack()
+            if self._hand_in is not None and self._is_light() and self._hand_in(self):
+                self._settled = _ACKNOWLEDGED
+                self._dismiss()
+            else:
+                await self.ack()
             return
         try:
             if isinstance(error, Exception):

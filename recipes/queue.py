@@ -9,12 +9,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 
-from recipes._base.arguments import number, plain_name, whole_number
-from recipes._base.handling import Stoppable, handle
+from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
+from recipes._base.functions import Handler
+from recipes._base.handling import Stoppable
 from recipes._base.history import was_there
+from recipes._base.models import Storable, to_value
+from recipes._base.queue_head import Head
 from recipes._base.queue_store import Origin, QueueStore, Tries
 from recipes._base.safe_writes import commit_once
+from recipes._slots import Slots
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Operation, Put
@@ -88,34 +93,35 @@ class Queue:
         name: str,
         *,
         max_tries: int = 5,
-        retry_delay: float = RETRY_DELAY_SECONDS,
-        keep: float | None = None,
+        retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
+        keep: float | timedelta | None = None,
     ) -> None:
         self.name = plain_name("queue", name)
         self.max_tries = whole_number("max_tries", max_tries)
-        number("retry_delay", retry_delay, zero=True, most=DELAY_SECONDS_MAX, unit="seconds")
+        retry_delay = duration("retry_delay", retry_delay, zero=True, most=DELAY_SECONDS_MAX)
         self._client = client
         self._keep = keep
         self._runs = Stoppable()
-        self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=keep)
+        self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
+        self._head = Head(self._store)
 
     # putting
 
     async def put(
         self,
-        value: str | bytes,
+        value: Storable,
         *,
         priority: int = 100,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> str:
         """Put one item; return its id.
 
         When the answer of the servers is lost the item is put again under the same id, and recognised.
 
         Args:
-            value: What consumers get.
+            value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.
             priority: 0 to 999; smaller ones go first.
             delay: Seconds before it may be handed out.
             id: The id of an ``OutcomeUnknownError``, to repeat that call: the item is put only if it was not put then,
@@ -131,12 +137,12 @@ class Queue:
 
     async def put_many(
         self,
-        values: Sequence[str | bytes],
+        values: Sequence[Storable],
         *,
         priority: int = 100,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> list[str]:
         """Put items together, all or none; they keep their order. Return their ids.
 
@@ -148,18 +154,19 @@ class Queue:
 
     async def _put(
         self,
-        values: Sequence[str | bytes],
+        values: Sequence[Storable],
         priority: int,
-        delay: float,
+        delay: float | timedelta,
         id: str | None,
-        timeout: float | None,
+        timeout: float | timedelta | None,
         when: Sequence[Compare] = (),
     ) -> list[str]:
         """Put items, unless they were put before or ``when`` does not hold."""
         whole_number("priority", priority, least=0, most=PRIORITY_MAX)
-        number("delay", delay, zero=True, most=DELAY_SECONDS_MAX, unit="seconds")
-        if isinstance(values, str | bytes) or not 0 < len(values) <= BATCH_ITEMS_MAX:
+        delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
+        if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
             raise ValueError(f"give a list of 1 to {BATCH_ITEMS_MAX} items to put together")
+        timeout = in_seconds(timeout)
         deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
         earlier = None if id is None else Origin.of(plain_name("item", id))
         if earlier is None:
@@ -170,7 +177,7 @@ class Queue:
         name = origin.new_id() if id is None else id
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
         keys = [self._store.origin_key(origin, item_id) for item_id in ids]
-        puts = [Put(key, value) for key, value in zip(keys, values, strict=True)]
+        puts = [Put(key, to_value(value)) for key, value in zip(keys, values, strict=True)]
         marker = keys[0]
         if earlier is not None:
             if await self._was_put(marker, earlier, name, _until(deadline)):
@@ -200,7 +207,7 @@ class Queue:
 
     # taking
 
-    def consumer(self, *, ttl: int = 10, owner: str | None = None) -> Consumer:
+    def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
         """Return a consumer: ``async with`` it, then iterate over its jobs.
 
         Args:
@@ -211,13 +218,14 @@ class Queue:
 
     async def run(
         self,
-        handler: Callable[[Job], Awaitable[None]],
+        handler: Callable[[Job], Awaitable[None] | None],
         *,
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        ttl: int = 10,
+        retry_delay: float | timedelta | None = None,
+        ttl: int | timedelta = 10,
         owner: str | None = None,
-        drain: float = 30.0,
+        drain: float | timedelta = 30.0,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Run ``handler(job)`` as a task for each item, until :meth:`stop`, a cancellation or Ctrl-C.
 
@@ -232,6 +240,8 @@ class Queue:
             ttl: Seconds after which others get the items under way when this process dies.
             owner: Who it is, for people who look at keys; host and process id by default.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
+                on a thread is left behind, and can no longer settle its job. No limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
@@ -243,29 +253,32 @@ class Queue:
 
             await queue.run(send, concurrency=10)
         """
+        checked = Handler(handler, timeout)
+        whole_number("concurrency", concurrency)
+        drain_seconds = duration("drain", drain, zero=True)
         queue = self
         if retry_delay is not None:
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=ttl, owner=owner)
         try:
-            await self._runs.run(handle(jobs, handler, concurrency=concurrency, drain=drain))
+            await self._runs.run(Slots([jobs], checked, concurrency).run(drain_seconds))
         finally:
             await jobs.close()
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more items, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
         """
         self._runs.stop()
 
-    async def pop(self, *, timeout: float | None = None) -> QueueItem | None:
+    async def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
         """Take the next item out of the queue for good, None when there is none: for what may be handled at most once.
 
         Raises:
             OutcomeUnknownError: the answer was lost, and perhaps an item with it.
         """
-        while free := (await self._store.look(timeout=timeout)).free:
+        while free := (await self._head.look(timeout=in_seconds(timeout))).free:
             place = free[0]
             claim, tries_key = self._store.claim_key(place.id), self._store.tries_key(place.id)
             result = await self._client.txn(
@@ -282,7 +295,7 @@ class Queue:
 
     # overseeing
 
-    async def stats(self, *, timeout: float | None = None) -> QueueStats:
+    async def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
         """Return how many items are where."""
         parts = ("ready/", "delayed/", "claims/", "dead/", "waiting/")
         result = await self._client.txn(
@@ -290,7 +303,7 @@ class Queue:
         )
         return QueueStats(*(result.range(place).count for place in range(len(parts))))
 
-    async def dead_letters(self, *, timeout: float | None = None) -> list[QueueItem]:
+    async def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
         """Return the items that were given up, by priority, 100 at most, each with its last error."""
         dead = await self._client.range(f"{self._store.base}dead/", prefix=True, limit=DEAD_ITEMS_MAX, timeout=timeout)
         if not dead:
@@ -303,7 +316,7 @@ class Queue:
         counted = [Tries.decode(records.range(place).first) for place in range(len(items))]
         return [replace(item, tries=tries.count, error=tries.error) for item, tries in zip(items, counted, strict=True)]
 
-    async def revive(self, item: QueueItem, *, timeout: float | None = None) -> None:
+    async def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Put a dead letter back into the queue, at the end of its priority, with its tries forgotten.
 
         Raises:
@@ -312,7 +325,7 @@ class Queue:
         revision = (await self._client.range(self._store.base, timeout=timeout)).revision
         await self._bring_out(item, [Put(self._store.ready_key(item.priority, revision, item.id), item.value)], timeout)
 
-    async def retry(self, *ids: str, timeout: float | None = None) -> int:
+    async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Put dead letters back into the queue, as :meth:`revive` does: those with these ids, or all without any.
 
         Args:
@@ -334,7 +347,7 @@ class Queue:
             count += 1
         return count
 
-    async def discard(self, item: QueueItem, *, timeout: float | None = None) -> None:
+    async def discard(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Delete a dead letter.
 
         Raises:
@@ -342,7 +355,7 @@ class Queue:
         """
         await self._bring_out(item, [], timeout)
 
-    async def _bring_out(self, item: QueueItem, then: list[Operation], timeout: float | None) -> None:
+    async def _bring_out(self, item: QueueItem, then: list[Operation], timeout: float | timedelta | None) -> None:
         key = self._store.dead_key(item.priority, item.id)
         result = await self._client.txn(
             when=[CreateRevision(key) > 0],
@@ -352,13 +365,13 @@ class Queue:
         if not result.succeeded:
             raise NotHeldError(f"item {item.id} is no dead letter of queue {self.name!r} (any more)")
 
-    async def hand_over(self, other: Queue, *, timeout: float | None = None) -> int:
+    async def hand_over(self, other: Queue, *, timeout: float | timedelta | None = None) -> int:
         """Move the items that are due and free to the end of another queue; return how many. Their tries are forgotten.
 
         Each item is moved in one txn, so it is always in one of the two.
         """
         moved = 0
-        while free := (await self._store.look(timeout=timeout)).free:
+        while free := (await self._head.look(timeout=in_seconds(timeout))).free:
             for place in free:
                 found = await self._client.range(place.key, timeout=timeout)
                 if found.first is None:

@@ -18,19 +18,22 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Self
 
-from recipes._base.arguments import Within, number, plain_name, unique_owner
-from recipes._base.handling import Stoppable, handle
+from recipes._base.arguments import Within, duration, number, plain_name, unique_owner, whole_number
+from recipes._base.functions import Handler
+from recipes._base.handling import Stoppable
 from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import Openable
+from recipes._base.models import Storable, to_value
 from recipes._base.safe_writes import finish
 from recipes._base.wait_until import wait_until
+from recipes._slots import Slots
 from recipes.cache import Cache, CacheView
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
-from recipes.client.keys import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.consumer import Consumer, give_back
@@ -38,8 +41,12 @@ from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError, m
 from recipes.group import MemberFormat, Membership
 from recipes.job import Job
 from recipes.queue import RETRY_DELAY_SECONDS, Queue
+from recipes.session import check_ttl
 
 logger = logging.getLogger(__name__)
+
+SHARED_RESULT_BYTES_MAX = 16 * 1024
+"""A larger result is written by a request of its own: many of them would make a request too large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +78,7 @@ class WorkJob(Job):
     def _begin(self, pool: str, worker: str) -> None:
         self._pool, self._worker = pool, worker
 
-    async def report(self, done: float, note: str = "", *, timeout: float | None = None) -> None:
+    async def report(self, done: float, note: str = "", *, timeout: float | timedelta | None = None) -> None:
         """Report how far the job is.
 
         Args:
@@ -89,9 +96,9 @@ class WorkJob(Job):
         if not await self._client.txn(when=[self.guard()], then=[put], timeout=timeout):
             raise self.lost_error()
 
-    def set_result(self, result: str | bytes) -> None:
-        """Set the result, which is stored when the job is done."""
-        self._result = to_bytes(result)
+    def set_result(self, result: Storable) -> None:
+        """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
+        self._result = to_value(result)
 
     @property
     def _progress_key(self) -> str:
@@ -102,6 +109,9 @@ class WorkJob(Job):
 
     def _outcome(self) -> Sequence[Put]:
         return [Put(f"work.results/{self._pool}/{self.id}", self._result)]
+
+    def _is_light(self) -> bool:
+        return len(self._result) <= SHARED_RESULT_BYTES_MAX
 
 
 class Work:
@@ -137,8 +147,8 @@ class Work:
         name: str,
         *,
         max_tries: int = 5,
-        retry_delay: float = RETRY_DELAY_SECONDS,
-        keep: float | None = None,
+        retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
+        keep: float | timedelta | None = None,
     ) -> None:
         self.name = _name("pool", name)
         self.queue = Queue(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=keep)
@@ -150,17 +160,17 @@ class Work:
 
     async def submit(
         self,
-        value: str | bytes,
+        value: Storable,
         *,
         worker: str | None = None,
         priority: int = 100,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> str:
         """Give a job; return its id.
 
         Args:
-            value: What is to be done.
+            value: What is to be done; a pydantic model, a dataclass, a dict or a list as JSON.
             worker: Who is to do it; whoever is free when None.
             priority: 0 to 999; smaller ones go first.
             id: The id of an ``OutcomeUnknownError``, to repeat that call with the same ``worker``: the job is given
@@ -176,7 +186,7 @@ class Work:
         (job_id,) = await queue._put([value], priority, 0, id, timeout, when)
         return job_id
 
-    async def result(self, job_id: str, *, timeout: float | None = None) -> bytes:
+    async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait until a job is done, and return its result.
 
         Raises:
@@ -191,15 +201,15 @@ class Work:
         item = await wait_until(self._client, look, puts=True, timeout=timeout, what=f"job {job_id} is not done")
         return item.value
 
-    async def forget(self, job_id: str, *, timeout: float | None = None) -> None:
+    async def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""
         await self._client.delete(self._result_key(job_id), timeout=timeout)
 
-    async def reassign(self, worker: str, *, timeout: float | None = None) -> int:
+    async def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
         """Give what waits in a worker's inbox to the others; return how many jobs that were."""
         return await self._inbox(worker).hand_over(self.queue, timeout=timeout)
 
-    def worker(self, name: str | None = None, *, data: str = "", ttl: int = 10) -> Worker:
+    def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
         """Return a worker: ``async with`` it, then iterate over its jobs.
 
         Args:
@@ -212,14 +222,15 @@ class Work:
 
     async def run(
         self,
-        handler: Callable[[WorkJob], Awaitable[None]],
+        handler: Callable[[WorkJob], Awaitable[None] | None],
         *,
         name: str | None = None,
         data: str = "",
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        ttl: int = 10,
-        drain: float = 30.0,
+        retry_delay: float | timedelta | None = None,
+        ttl: int | timedelta = 10,
+        drain: float | timedelta = 30.0,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Be a worker, and run ``handler(job)`` as a task for each job, as ``Queue.run`` does.
 
@@ -229,10 +240,15 @@ class Work:
             concurrency: How many jobs are done at a time.
             retry_delay: As for the pool, which says it when None.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
+                on a thread is left behind, and can no longer settle its job. No limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
         """
+        checked = Handler(handler, timeout)
+        whole_number("concurrency", concurrency)
+        drain_seconds = duration("drain", drain, zero=True)
         work = self
         if retry_delay is not None:
             work = Work(self._client, self.name, max_tries=self._max_tries, retry_delay=retry_delay, keep=self._keep)
@@ -240,13 +256,13 @@ class Work:
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
             try:
-                await handle(worker, handler, concurrency=concurrency, drain=drain)
+                await Slots([worker._inbox, worker._shared], checked, concurrency, worker._announce).run(drain_seconds)
             finally:
                 await worker.close()
 
         await self._runs.run(loop())
 
-    async def _join(self, name: str, data: str, ttl: int) -> Worker:
+    async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
         """Return an open worker, however long the servers are away."""
         backoff = Backoff()
         while True:
@@ -262,7 +278,7 @@ class Work:
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more jobs, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
         """
         self._runs.stop()
 
@@ -290,17 +306,17 @@ class Worker(Openable):
         name: The worker's name.
     """
 
-    def __init__(self, client: Client, pool: Queue, inbox: Queue, name: str, data: str, ttl: int) -> None:
+    def __init__(self, client: Client, pool: Queue, inbox: Queue, name: str, data: str, ttl: int | timedelta) -> None:
         self.name = name
         self._pool = pool.name
         self._client = client
         self._origin: Origin | None = None
-        self._membership = Membership(client, pool.name, name, data, ttl, _format())
+        self._membership = Membership(client, pool.name, name, data, check_ttl(ttl), _format())
         self._inbox = Consumer(inbox, client, ttl=ttl, owner=name, kind=WorkJob)
         self._shared = Consumer(pool, client, ttl=ttl, owner=name, kind=WorkJob)
         self._closed = False
 
-    async def next(self, *, timeout: float | None = None) -> WorkJob:
+    async def next(self, *, timeout: float | timedelta | None = None) -> WorkJob:
         """Wait for the next job.
 
         Args:
@@ -328,12 +344,7 @@ class Worker(Openable):
         while True:
             try:
                 job = await self._claim()
-                job._begin(self._pool, self.name)
-                try:
-                    await job.report(0)
-                except BaseException:
-                    await finish(give_back([job]))
-                    raise
+                await self._announce(job)
                 return job
             except SessionLostError as error:
                 logger.info("worker %r: %s", self.name, error)
@@ -346,6 +357,15 @@ class Worker(Openable):
                     raise StopAsyncIteration from None
                 raise
             await backoff.pause()
+
+    async def _announce(self, job: WorkJob) -> None:
+        """Show in the pool's view that this worker has a job; give the job back if that fails."""
+        job._begin(self._pool, self.name)
+        try:
+            await job.report(0)
+        except BaseException:
+            await closing(self._client, give_back([job]))
+            raise
 
     async def _claim(self) -> WorkJob:
         """Claim from whichever queue has something first; the inbox wins."""

@@ -60,7 +60,7 @@ class Expiry:
                 store began anew, or somebody revoked it. Called without a lease if none could be had; the log says so.
         """
         while self._ttl and puts:
-            attached = await self._attached(puts)
+            attached = await self.attached(puts)
             try:
                 return await commit(attached)
             except LeaseNotFoundError:
@@ -80,7 +80,10 @@ class Expiry:
             return True
         return False
 
-    async def _attached(self, puts: Sequence[Put]) -> Sequence[Put]:
+    async def attached(self, puts: Sequence[Put]) -> Sequence[Put]:
+        """Return puts with the present lease; if the servers no longer have that, :meth:`write` gets another."""
+        if not (self._ttl and puts):
+            return puts
         async with self._making:
             if now() >= self._until:
                 try:

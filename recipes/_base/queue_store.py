@@ -9,7 +9,9 @@ Keys, below ``queues/<name>/``:
 - ``claims/<id>``: who is working on the item, leased: when the consumer dies, the item is free again;
 - ``tries/<id>``: how often the item was handed out, and what went wrong last, as JSON;
 - ``dead/<priority>/<id>``: an item that was tried often enough;
-- ``waiting/..``: the consumers that found nothing, in line (:mod:`recipes._base.contender`).
+- ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes._base.contender`);
+- ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes._base.queue_head`);
+- ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes._base.queue_claims`).
 
 An item stays in its place while it is worked on. So nothing has to move it back when a consumer dies, and nothing has
 to run in the background: consumers look for items that are due and free. Of those the smallest priority number goes
@@ -23,24 +25,21 @@ import json
 import logging
 import re
 import secrets
-from collections.abc import Awaitable, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Protocol
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvserver.proto import kv_pb2
 from recipes._base.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.servertime import servers_now
-from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
-from recipes.client.types import KeyValue, RangeResult, TxnResult
+from recipes.client.txn import Put
+from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 
 logger = logging.getLogger(__name__)
-
-CHOICES = 16
-"""Free items that a consumer looks at: those that compete choose different ones."""
 
 ID_BYTES = 8
 """Random bytes in an item's id."""
@@ -82,8 +81,12 @@ class Origin:
 _ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{{2 * ID_BYTES}}}")
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Place:
+def id_in(key: str) -> str:
+    """Return the id of the item that a key is about."""
+    return key.rpartition("/")[2]
+
+
+class Place(NamedTuple):
     """Where an item stands; places compare in the order in which items are handed out.
 
     Attributes:
@@ -99,23 +102,8 @@ class Place:
     undelayed: bool
     position: int
     id: str
-    key: str = field(compare=False)
-    create_revision: int = field(compare=False)
-
-
-@dataclass(frozen=True, slots=True)
-class Outlook:
-    """What a look at a queue showed.
-
-    Attributes:
-        free: Items that are due and that nobody works on, the next one first.
-        due_seconds: In how many seconds the next delayed item is due, None when there is none.
-        revision: As of when.
-    """
-
-    free: list[Place]
-    due_seconds: float | None
-    revision: int
+    key: str
+    create_revision: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +150,7 @@ class QueueStore:
     Attributes:
         base: What all keys of the queue begin with.
         kept: Writes what lasts as long as the queue keeps what is over.
+        bookmark_key: Where consumers share how far items are claimed.
     """
 
     def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
@@ -171,7 +160,7 @@ class QueueStore:
         self.retry_delay = retry_delay
         self.base = f"queues/{name}/"
         self.kept = Expiry(client, keep)
-        self._claims_seen = 0
+        self.bookmark_key = f"{self.base}skip"
 
     # keys
 
@@ -205,81 +194,34 @@ class QueueStore:
         """Return when a delay that begins now is over, by the servers' time."""
         return int((await servers_now(self.client) + delay) * 1000)
 
-    # what is free
+    def voided_key(self, lease_id: int) -> str:
+        """Return the key by which a consumer voids its claims that are still on their way."""
+        return f"{self.base}voided/{lease_id:x}"
 
-    async def look(self, *, timeout: float | None = None) -> Outlook:
-        """Find the items that are due and free."""
-        limit = self._claims_seen + CHOICES
-        while True:
-            result = await self.client.txn(
-                then=[
-                    Get(f"{self.base}claims/", prefix=True, keys_only=True),
-                    Get(f"{self.base}ready/", prefix=True, keys_only=True, limit=limit),
-                    Get(f"{self.base}delayed/", prefix=True, keys_only=True, limit=limit),
-                ],
-                timeout=timeout,
-            )
-            claimed = {item.key.rpartition("/")[2] for item in result.range(0)}
-            self._claims_seen = len(claimed)
-            ready = self._places(result.range(1))
-            delayed = self._places(result.range(2))
-            time_ms = await self.due_ms(0) if delayed else 0
-            due = [place for place in delayed if place.position <= time_ms]
-            free_ready = [place for place in ready if place.id not in claimed]
-            free_due = [place for place in due if place.id not in claimed]
-            # Behind a part that is all claimed there may be free ones: then look further, once.
-            hidden = (result.range(1).more and not free_ready) or (
-                result.range(2).more and not free_due and len(due) == len(delayed)
-            )
-            if hidden and limit < len(claimed) + CHOICES:
-                limit = len(claimed) + CHOICES
-                continue
-            later = (delayed[len(due)].position - time_ms) / 1000 if len(due) < len(delayed) else None
-            return Outlook(sorted(free_ready + free_due), later, result.revision)
+    def lane(self, key: str) -> str:
+        """Return the prefix that an item's key shares with those of its priority, or with all delayed ones."""
+        cut = len(self.base)
+        return key[: cut + len("ready/000/" if key.startswith("ready/", cut) else "delayed/")]
 
-    def _places(self, found: RangeResult) -> list[Place]:
-        places = []
-        for item in found:
-            if item.key.endswith("/"):
-                continue  # somebody asks for the item's history: recipes._base.history
-            try:
-                kind, first, second, item_id = item.key[len(self.base) :].split("/")
-                priority, position = (first, second) if kind == "ready" else (second, first)
-                place = Place(int(priority), kind == "ready", int(position), item_id, item.key, item.create_revision)
-            except ValueError:
-                logger.warning("queue %r: %r is no key of an item; left out", self.name, item.key)
-            else:
-                places.append(place)
-        return places
+    def place(self, key: str, create_revision: int) -> Place | None:
+        """Return where the item with a key stands; None if it is no key of an item."""
+        try:
+            kind, first, second, item_id = key[len(self.base) :].split("/")
+            if not item_id:
+                return None
+            if kind == "ready":
+                return Place(int(first), True, int(second), item_id, key, create_revision)
+            return Place(int(second), False, int(first), item_id, key, create_revision)
+        except ValueError:
+            if not key.endswith("/"):  # else somebody asks for the item's history: recipes._base.history
+                logger.warning("queue %r: %r is no key of an item; left out", self.name, key)
+            return None
 
     # dead letters
 
     def dead_letter(self, place: Place, value: bytes, tries: Tries) -> list[Put]:
         """Return what to write for an item that is given up."""
         return [Put(self.dead_key(place.priority, place.id), value), Put(self.tries_key(place.id), tries.encode())]
-
-    async def give_up(self, place: Place, value: bytes, tries: Tries) -> None:
-        """Make a dead letter of an item whose consumers all vanished; if it was claimed meanwhile, do nothing."""
-        error = tries.error or "its consumers died or lost their sessions"
-
-        def commit(letter: Sequence[Put]) -> Awaitable[TxnResult]:
-            return self.client.txn(
-                when=[
-                    CreateRevision(place.key) == place.create_revision,
-                    CreateRevision(self.claim_key(place.id)) == 0,
-                    ModRevision(self.tries_key(place.id)) == tries.mod_revision,
-                ],
-                then=[Delete(place.key), *letter],
-            )
-
-        if await self.kept.write(self.dead_letter(place, value, replace(tries, error=error)), commit):
-            logger.warning("queue %r: item %s is given up after %d tries: %s", self.name, place.id, tries.count, error)
-
-
-class QueueLike(Protocol):
-    """A queue, as far as its consumers need to know it."""
-
-    _store: QueueStore
 
 
 class Arrivals(WatchSink):

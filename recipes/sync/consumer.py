@@ -8,6 +8,7 @@ from recipes import consumer as source
 from recipes.sync.bridge import Face, advance, enter, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.sync.job import Job
@@ -30,7 +31,7 @@ class Consumer(Face):
 
     _inner: source.Consumer
 
-    def claim(self, *, timeout: float | None = None) -> Job:
+    def claim(self, *, timeout: float | timedelta | None = None) -> Job:
         """Wait for the next job. Several threads may wait; outages are waited out.
 
         Args:

@@ -10,6 +10,7 @@ from recipes.sync.bridge import Event, Face, call, enter, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.client.txn import Compare, Operation
@@ -40,17 +41,17 @@ class Job(Face):
     @property
     def id(self) -> str:
         """The item's id; the same at every try."""
-        return call(lambda: self._inner.id)
+        return self._inner.id
 
     @property
     def value(self) -> bytes:
         """What was put."""
-        return call(lambda: self._inner.value)
+        return self._inner.value
 
     @property
     def text(self) -> str:
         """What was put, as UTF-8 text."""
-        return call(lambda: self._inner.text)
+        return self._inner.text
 
     @overload
     def json(self) -> Json: ...
@@ -72,7 +73,7 @@ class Job(Face):
     @property
     def tries(self) -> int:
         """Which try this is, from 1."""
-        return call(lambda: self._inner.tries)
+        return self._inner.tries
 
     def ack(self, then: Sequence[Operation] = ()) -> int:
         """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
@@ -91,7 +92,7 @@ class Job(Face):
         """
         return run(self._inner.ack(then))
 
-    def nack(self, error: str = "", *, delay: float = 0) -> None:
+    def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
         last try.
 

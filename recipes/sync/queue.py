@@ -10,7 +10,9 @@ from recipes.sync.bridge import Face, call, inner_client, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
 
+    from recipes._base.models import Storable
     from recipes.job import QueueItem
     from recipes.queue import QueueStats
     from recipes.sync.client import Client
@@ -49,8 +51,8 @@ class Queue(Face):
         name: str,
         *,
         max_tries: int = 5,
-        retry_delay: float = RETRY_DELAY_SECONDS,
-        keep: float | None = None,
+        retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
+        keep: float | timedelta | None = None,
     ) -> None:
         self._inner = call(
             source.Queue, inner_client(client), name, max_tries=max_tries, retry_delay=retry_delay, keep=keep
@@ -68,19 +70,19 @@ class Queue(Face):
 
     def put(
         self,
-        value: str | bytes,
+        value: Storable,
         *,
         priority: int = 100,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> str:
         """Put one item; return its id.
 
         When the answer of the servers is lost the item is put again under the same id, and recognised.
 
         Args:
-            value: What consumers get.
+            value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.
             priority: 0 to 999; smaller ones go first.
             delay: Seconds before it may be handed out.
             id: The id of an ``OutcomeUnknownError``, to repeat that call: the item is put only if it was not put then,
@@ -95,12 +97,12 @@ class Queue(Face):
 
     def put_many(
         self,
-        values: Sequence[str | bytes],
+        values: Sequence[Storable],
         *,
         priority: int = 100,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> list[str]:
         """Put items together, all or none; they keep their order. Return their ids.
 
@@ -110,7 +112,7 @@ class Queue(Face):
         """
         return run(self._inner.put_many(values, priority=priority, delay=delay, id=id, timeout=timeout))
 
-    def consumer(self, *, ttl: int = 10, owner: str | None = None) -> Consumer:
+    def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
         """Return a consumer: ``with`` it, then iterate over its jobs.
 
         Args:
@@ -124,10 +126,11 @@ class Queue(Face):
         handler: Callable[[Job], None],
         *,
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        ttl: int = 10,
+        retry_delay: float | timedelta | None = None,
+        ttl: int | timedelta = 10,
         owner: str | None = None,
-        drain: float = 30.0,
+        drain: float | timedelta = 30.0,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Run ``handler(job)`` as a thread for each item, until :meth:`stop`, a cancellation or Ctrl-C.
 
@@ -142,6 +145,8 @@ class Queue(Face):
             ttl: Seconds after which others get the items under way when this process dies.
             owner: Who it is, for people who look at keys; host and process id by default.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
+                on a thread is left behind, and can no longer settle its job. No limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
@@ -155,18 +160,24 @@ class Queue(Face):
         """
         run(
             self._inner.run(
-                working(handler), concurrency=concurrency, retry_delay=retry_delay, ttl=ttl, owner=owner, drain=drain
+                working(handler),
+                concurrency=concurrency,
+                retry_delay=retry_delay,
+                ttl=ttl,
+                owner=owner,
+                drain=drain,
+                timeout=timeout,
             )
         )
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more items, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
         """
         call(self._inner.stop)
 
-    def pop(self, *, timeout: float | None = None) -> QueueItem | None:
+    def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
         """Take the next item out of the queue for good, None when there is none: for what may be handled at most once.
 
         Raises:
@@ -174,15 +185,15 @@ class Queue(Face):
         """
         return run(self._inner.pop(timeout=timeout))
 
-    def stats(self, *, timeout: float | None = None) -> QueueStats:
+    def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
         """Return how many items are where."""
         return run(self._inner.stats(timeout=timeout))
 
-    def dead_letters(self, *, timeout: float | None = None) -> list[QueueItem]:
+    def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
         """Return the items that were given up, by priority, 100 at most, each with its last error."""
         return run(self._inner.dead_letters(timeout=timeout))
 
-    def revive(self, item: QueueItem, *, timeout: float | None = None) -> None:
+    def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Put a dead letter back into the queue, at the end of its priority, with its tries forgotten.
 
         Raises:
@@ -190,7 +201,7 @@ class Queue(Face):
         """
         run(self._inner.revive(item, timeout=timeout))
 
-    def retry(self, *ids: str, timeout: float | None = None) -> int:
+    def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Put dead letters back into the queue, as :meth:`revive` does: those with these ids, or all without any.
 
         Args:
@@ -202,7 +213,7 @@ class Queue(Face):
         """
         return run(self._inner.retry(*ids, timeout=timeout))
 
-    def discard(self, item: QueueItem, *, timeout: float | None = None) -> None:
+    def discard(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Delete a dead letter.
 
         Raises:
@@ -210,7 +221,7 @@ class Queue(Face):
         """
         run(self._inner.discard(item, timeout=timeout))
 
-    def hand_over(self, other: Queue, *, timeout: float | None = None) -> int:
+    def hand_over(self, other: Queue, *, timeout: float | timedelta | None = None) -> int:
         """Move the items that are due and free to the end of another queue; return how many. Their tries are forgotten.
 
         Each item is moved in one txn, so it is always in one of the two.

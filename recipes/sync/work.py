@@ -11,8 +11,10 @@ from recipes.sync.bridge import Event, Face, advance, answering, call, enter, in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
     from types import TracebackType
 
+    from recipes._base.models import Storable
     from recipes.client.txn import Compare, Operation
     from recipes.client.types import Json
     from recipes.errors import SessionLostError
@@ -28,7 +30,7 @@ class WorkJob(Face):
 
     _inner: source.WorkJob
 
-    def report(self, done: float, note: str = "", *, timeout: float | None = None) -> None:
+    def report(self, done: float, note: str = "", *, timeout: float | timedelta | None = None) -> None:
         """Report how far the job is.
 
         Args:
@@ -41,8 +43,8 @@ class WorkJob(Face):
         """
         run(self._inner.report(done, note, timeout=timeout))
 
-    def set_result(self, result: str | bytes) -> None:
-        """Set the result, which is stored when the job is done."""
+    def set_result(self, result: Storable) -> None:
+        """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
         call(self._inner.set_result, result)
 
     @property
@@ -53,17 +55,17 @@ class WorkJob(Face):
     @property
     def id(self) -> str:
         """The item's id; the same at every try."""
-        return call(lambda: self._inner.id)
+        return self._inner.id
 
     @property
     def value(self) -> bytes:
         """What was put."""
-        return call(lambda: self._inner.value)
+        return self._inner.value
 
     @property
     def text(self) -> str:
         """What was put, as UTF-8 text."""
-        return call(lambda: self._inner.text)
+        return self._inner.text
 
     @overload
     def json(self) -> Json: ...
@@ -85,7 +87,7 @@ class WorkJob(Face):
     @property
     def tries(self) -> int:
         """Which try this is, from 1."""
-        return call(lambda: self._inner.tries)
+        return self._inner.tries
 
     def ack(self, then: Sequence[Operation] = ()) -> int:
         """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
@@ -104,7 +106,7 @@ class WorkJob(Face):
         """
         return run(self._inner.ack(then))
 
-    def nack(self, error: str = "", *, delay: float = 0) -> None:
+    def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
         last try.
 
@@ -210,8 +212,8 @@ class Work(Face):
         name: str,
         *,
         max_tries: int = 5,
-        retry_delay: float = RETRY_DELAY_SECONDS,
-        keep: float | None = None,
+        retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
+        keep: float | timedelta | None = None,
     ) -> None:
         self._inner = call(
             source.Work, inner_client(client), name, max_tries=max_tries, retry_delay=retry_delay, keep=keep
@@ -229,17 +231,17 @@ class Work(Face):
 
     def submit(
         self,
-        value: str | bytes,
+        value: Storable,
         *,
         worker: str | None = None,
         priority: int = 100,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> str:
         """Give a job; return its id.
 
         Args:
-            value: What is to be done.
+            value: What is to be done; a pydantic model, a dataclass, a dict or a list as JSON.
             worker: Who is to do it; whoever is free when None.
             priority: 0 to 999; smaller ones go first.
             id: The id of an ``OutcomeUnknownError``, to repeat that call with the same ``worker``: the job is given
@@ -252,7 +254,7 @@ class Work(Face):
         """
         return run(self._inner.submit(value, worker=worker, priority=priority, id=id, timeout=timeout))
 
-    def result(self, job_id: str, *, timeout: float | None = None) -> bytes:
+    def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait until a job is done, and return its result.
 
         Raises:
@@ -260,15 +262,15 @@ class Work(Face):
         """
         return run(self._inner.result(job_id, timeout=timeout))
 
-    def forget(self, job_id: str, *, timeout: float | None = None) -> None:
+    def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""
         run(self._inner.forget(job_id, timeout=timeout))
 
-    def reassign(self, worker: str, *, timeout: float | None = None) -> int:
+    def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
         """Give what waits in a worker's inbox to the others; return how many jobs that were."""
         return run(self._inner.reassign(worker, timeout=timeout))
 
-    def worker(self, name: str | None = None, *, data: str = "", ttl: int = 10) -> Worker:
+    def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
         """Return a worker: ``with`` it, then iterate over its jobs.
 
         Args:
@@ -285,9 +287,10 @@ class Work(Face):
         name: str | None = None,
         data: str = "",
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        ttl: int = 10,
-        drain: float = 30.0,
+        retry_delay: float | timedelta | None = None,
+        ttl: int | timedelta = 10,
+        drain: float | timedelta = 30.0,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Be a worker, and run ``handler(job)`` as a thread for each job, as ``Queue.run`` does.
 
@@ -297,6 +300,8 @@ class Work(Face):
             concurrency: How many jobs are done at a time.
             retry_delay: As for the pool, which says it when None.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
+                on a thread is left behind, and can no longer settle its job. No limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
@@ -310,13 +315,14 @@ class Work(Face):
                 retry_delay=retry_delay,
                 ttl=ttl,
                 drain=drain,
+                timeout=timeout,
             )
         )
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more jobs, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
         """
         call(self._inner.stop)
 
@@ -336,7 +342,7 @@ class Worker(Face):
 
     _inner: source.Worker
 
-    def __init__(self, client: Client, pool: Queue, inbox: Queue, name: str, data: str, ttl: int) -> None:
+    def __init__(self, client: Client, pool: Queue, inbox: Queue, name: str, data: str, ttl: int | timedelta) -> None:
         self._inner = call(source.Worker, inner_client(client), pool._inner, inbox._inner, name, data, ttl)
 
     @property
@@ -344,7 +350,7 @@ class Worker(Face):
         """The worker's name."""
         return self._inner.name
 
-    def next(self, *, timeout: float | None = None) -> WorkJob:
+    def next(self, *, timeout: float | timedelta | None = None) -> WorkJob:
         """Wait for the next job.
 
         Args:
