@@ -32,6 +32,9 @@ logger = logging.getLogger(__name__)
 ACK_WAIT_SECONDS = 0.5
 """An acknowledgement that has waited so long for a round is sent by itself."""
 
+QUICK_SECONDS = 0.02
+"""Workers whose jobs take less than this mostly compete. Those that were crowded out come back one in so long."""
+
 
 class _Source:
     """A queue that a worker takes from.
@@ -84,6 +87,7 @@ class Slots:
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._finished_at = 0.0
+        self._jobs_are_quick = False
         self._stopped = False
         self._error: Exception | None = None  # of another task, for the next round to raise
 
@@ -145,7 +149,7 @@ class Slots:
                 for job in taken:
                     self._start(job, self._handle(job))
                 if source.claimer.candidates.crowded:
-                    self._rest(source, session)
+                    self._rest(source, session, QUICK_SECONDS if self._jobs_are_quick else 0)
                 return True
             self._rest(source, session)
         if not self._finished:
@@ -183,23 +187,24 @@ class Slots:
 
     # waiting
 
-    def _rest(self, source: _Source, session: Session) -> None:
+    def _rest(self, source: _Source, session: Session, pause: float = 0) -> None:
         if source.news is not None:
             return
         source.awake = False
         if not source.in_line:
             source.in_line = True
-            waiter = asyncio.create_task(self._wait(source, session), name="recipes-in-line")
+            waiter = asyncio.create_task(self._wait(source, session, pause), name="recipes-in-line")
             self._waiters.add(waiter)
             waiter.add_done_callback(self._waiters.discard)
 
-    async def _wait(self, source: _Source, session: Session) -> None:
+    async def _wait(self, source: _Source, session: Session, pause: float) -> None:
         consumer = source.consumer
         line = consumer._line(session)
         try:
             try:
                 if not await line.enter():
                     await line.wait_until_first()
+                await asyncio.sleep(pause)
                 to_read = source.claimer.candidates.to_read(self._wanted(source))
                 source.news = await consumer._until_free(session, to_read)
             except Exception as error:
@@ -234,7 +239,9 @@ class Slots:
         await handle_one(job, self._perform)
 
     async def _perform(self, job: Job) -> None:
+        began = now()
         await self._handler(job)
+        self._jobs_are_quick = now() - began < QUICK_SECONDS
         job._hand_in = self._hand_in  # only now: a handler may leave an `async with job` of its own, and go on
 
     def _hand_in(self, job: Job) -> bool:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import random
 from bisect import bisect_right
-from collections.abc import Collection
 from operator import attrgetter
 
 from recipes._base.queue_head import FREE_ITEMS, Outlook
@@ -25,10 +24,16 @@ CHOICES = 32
 LINKS_MAX = 4
 """Candidates in a chain."""
 
+NEAR_MAX = 192
+"""A txn brings news of so many of the first candidates at most."""
+
+CHECKED_MIN = 4
+"""Items that each txn of a consumer with rivals lists, at least."""
+
 REMEMBERED_MAX = 512
 """Keys of free items that a consumer remembers."""
 
-LOOK_SECONDS = 0.1
+LOOK_SECONDS = 0.25
 """How long a look is relied on; so long an item that another consumer gave back or lost may be passed over."""
 
 NEWS_SECONDS = 0.02
@@ -60,6 +65,7 @@ class Candidates:
         self._found = 0
         self._until = self._heard_at = 0.0
         self._rivalry = 0.0  # items that others take between two txns
+        self._missed = 0.0  # those of them that were finished before their claims were seen
 
     @property
     def has_rivals(self) -> bool:
@@ -96,6 +102,10 @@ class Candidates:
         """Return among how many of the first items the chains for so many jobs are laid."""
         return max(wanted * self._links(wanted), min(CHOICES, wanted + int(3 * self._rivalry)))
 
+    def to_check(self, wanted: int) -> int:
+        """Return how many items a txn should list to see which are finished: few while their claims tell enough."""
+        return CHECKED_MIN + int(min(1, self._missed / 2) * self.width(wanted))
+
     def _links(self, wanted: int) -> int:
         return min(LINKS_MAX, 1 + math.ceil(self._rivalry / wanted)) if self.has_rivals else 1
 
@@ -112,17 +122,20 @@ class Candidates:
             first[wanted:] = [first[index] for index in sorted(random.sample(others, spare))]
         return [first[start::wanted] for start in range(min(wanted, len(first)))]
 
-    def strike(self, gone: Collection[str], won: int, revision: int) -> None:
+    def strike(self, claimed: set[str], gone: set[str], won: int, revision: int) -> None:
         """Take note of a txn.
 
         Args:
-            gone: The ids of items that it showed not to be free.
-            won: How many of them it claimed itself.
+            claimed: The ids of items whose claims it read.
+            gone: Those of items that it claimed itself, or found in another way not to be free.
+            won: How many it claimed.
             revision: Its revision.
         """
-        before = len(self.free)
-        self.free = [place for place in self.free if place.id not in gone]
-        lost = before - len(self.free) - won
+        near = self.free[:NEAR_MAX]
+        unclaimed = [place for place in near if place.id not in claimed]
+        self.free[:NEAR_MAX] = left = [place for place in unclaimed if place.id not in gone]
+        lost = len(near) - len(left) - won
+        self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
         self.crowded = not won and self._more and 3 * self._rivalry >= CHOICES
         if lost and not self.has_rivals:
             self.doubt()  # it did not ask what else they took

@@ -26,7 +26,7 @@ from typing import Protocol, TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
-from recipes._base.queue_candidates import CHOICES, Candidates
+from recipes._base.queue_candidates import NEAR_MAX, Candidates
 from recipes._base.queue_head import Head, keys_of
 from recipes._base.queue_store import Place, QueueStore, Tries, id_in
 from recipes._base.safe_writes import fence
@@ -41,7 +41,7 @@ from recipes.errors import (
     may_have_written,
     may_pass,
 )
-from recipes.session import Attempts, Session
+from recipes.session import ATTEMPT_SECONDS_MIN, Attempts, Session
 
 logger = logging.getLogger(__name__)
 
@@ -141,7 +141,7 @@ class Claimer:
         self._compose(request.success.add().request_txn, chains, name, session, rather)
         candidates.untried = False
         try:
-            response = await self._client.rpc.kv.txn(request, timeout=Attempts(session).timeout, read_only=False)
+            response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
             candidates.doubt()
             if along:
@@ -164,10 +164,13 @@ class Claimer:
             candidates.doubt()
             return None
         revision = response.header.revision
-        gone = self._gone(glance, answers[len(carried) :]) if glance else set()
+        taken, gone = self._news(glance[1], answers[len(carried) :]) if glance else (set(), set())
         claimed = self._won(chains, last.response_txn.responses[:], revision, gone)
-        candidates.strike(gone, len(claimed), revision)
+        candidates.strike(taken, gone, len(claimed), revision)
         return await self._count(session, claimed)
+
+    def _timeout(self, session: Session) -> float:
+        return max(ATTEMPT_SECONDS_MIN, min(self._client._core.config.timeout_seconds, session.remaining))
 
     # The request and its answer. Hot: messages are filled in place; nested Txns would be copied at each level.
 
@@ -235,23 +238,23 @@ class Claimer:
     def _glance(self, wanted: int) -> list[Get]:
         """Return the reads that show which of the first candidates rivals have claimed, or finished."""
         store, candidates = self._store, self.candidates
-        near = candidates.free[: 2 * max(CHOICES, candidates.width(wanted))]
+        near = candidates.free[:NEAR_MAX]
         ids = [place.id for place in near]
         keys = [place.key for place in near if place.undelayed == near[0].undelayed]
         first, last, since = store.claim_key(min(ids)), store.claim_key(max(ids)), candidates.heard_revision + 1
         return [
             Get(first, range_end=last + "\0", keys_only=True, min_mod_revision=since),
-            Get(min(keys), range_end=max(keys) + "\0", keys_only=True, limit=candidates.width(wanted) + 8),
+            Get(min(keys), range_end=max(keys) + "\0", keys_only=True, limit=candidates.to_check(wanted)),
         ]
 
-    def _gone(self, glance: list[Get], answers: list[ResponseOp]) -> set[str]:
-        """Return ids that a glance showed not to be free."""
+    def _news(self, listing: Get, answers: list[ResponseOp]) -> tuple[set[str], set[str]]:
+        """Return the ids that a glance showed to be claimed, and those of candidates that it showed to be gone."""
         claims, items = map(self._range, answers)
         there = keys_of(items)
-        start, end = str(glance[1].key), items[-1].key if items.more else str(glance[1].range_end)
-        gone = {place.id for place in self.candidates.free if start <= place.key < end and place.key not in there}
-        gone.update(map(id_in, keys_of(claims)))
-        return gone
+        start, end = str(listing.key), max(there) if items.more else str(listing.range_end)
+        near = self.candidates.free[:NEAR_MAX]
+        gone = {place.id for place in near if end > place.key >= start and place.key not in there}
+        return set(map(id_in, keys_of(claims))), gone
 
     def _range(self, answer: ResponseOp) -> RangeResult:
         return RangeResult(answer.response_range, len(self._client.namespace))
