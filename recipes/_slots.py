@@ -175,8 +175,9 @@ class Slots:
         claimer, before = source.claimer, self._sources[: self._sources.index(source)]
         await self._load(claimer.jobs_max)
         wanted = min(claimer.jobs_max, self._concurrency - len(self._running) - len(self._finished))
-        if not wanted:
-            return  # the acknowledgements have gone by themselves, and keep their slots until they are answered
+        if wanted <= 0:  # acknowledgements that went by themselves keep their slots until they are answered
+            self._send_alone(self._carried)
+            return
         claimed = await claimer.claim(session, wanted, self, [other.claimer for other in before])
         if claimed is None:
             for other in before:

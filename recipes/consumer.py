@@ -73,7 +73,7 @@ class Consumer(Openable):
         self._client = client
         self._ttl = check_ttl(ttl)
         self._owner = default_owner() if owner is None else owner
-        self._session = Session(client, ttl=ttl)
+        self._session = Session(client, ttl=self._ttl)
         self._opening = asyncio.Lock()
         self._origin: Origin | None = None
         self._closed = False

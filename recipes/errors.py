@@ -161,6 +161,24 @@ class UnfinishedError(RecipeError):
     """Work that is to happen once was begun by a process that did not finish it; somebody has to decide what now."""
 
 
+class NoResultError(RecipeError):
+    """A job has no result and will get none: the result has expired, or the job was cancelled or has failed."""
+
+
+class JobFailedError(NoResultError):
+    """A job has failed for good, and is a dead letter.
+
+    Attributes:
+        error: What went wrong at its last try.
+        tries: How often it was begun.
+    """
+
+    def __init__(self, message: str, *, error: str = "", tries: int = 0) -> None:
+        self.error = error
+        self.tries = tries
+        super().__init__(message)
+
+
 class NotLeaderError(RecipeError):
     """An operation for leaders only, by a candidate that is not, or no longer, the leader."""
 

@@ -17,6 +17,7 @@ from recipes._base.handling import Stoppable
 from recipes._base.history import was_there
 from recipes._base.models import Storable, to_value
 from recipes._base.queue_head import Head
+from recipes._base.queue_search import Search
 from recipes._base.queue_store import Origin, QueueStore, Tries
 from recipes._base.safe_writes import commit_once
 from recipes._slots import Slots
@@ -25,7 +26,7 @@ from recipes.client.clock import now
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Operation, Put
 from recipes.client.types import DeleteResult
 from recipes.consumer import Consumer
-from recipes.errors import ClientError, NotHeldError, OutcomeUnknownError
+from recipes.errors import ClientError, CompactedError, NotHeldError, OutcomeUnknownError
 from recipes.job import DELAY_SECONDS_MAX, Job, QueueItem
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
@@ -205,6 +206,33 @@ class Queue:
             )
         return bool(found)
 
+    async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
+        """Take back an item that waits, with or without a delay; return whether there was such an item.
+
+        An item that a consumer has is left alone, and so is a dead letter. To find that an item is not there (any
+        more), the keys of those that wait are read.
+
+        Args:
+            item_id: What :meth:`put` returned.
+            timeout: Deadline of each request in seconds.
+
+        Raises:
+            OutcomeUnknownError: the answer was lost; the item may or may not have been taken back.
+        """
+        store = self._store
+        while True:
+            search = Search(store, plain_name("item", item_id), timeout=in_seconds(timeout))
+            await search.begin()
+            try:
+                place = None if search.claimed else await search.place()
+            except CompactedError:
+                continue
+            if place is None:
+                return False
+            removal = [Delete(place.key), Delete(store.tries_key(item_id))]
+            if await self._client.txn(when=store.is_free(place), then=removal, timeout=timeout):
+                return True
+
     # taking
 
     def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
@@ -280,9 +308,9 @@ class Queue:
         """
         while free := (await self._head.look(timeout=in_seconds(timeout))).free:
             place = free[0]
-            claim, tries_key = self._store.claim_key(place.id), self._store.tries_key(place.id)
+            tries_key = self._store.tries_key(place.id)
             result = await self._client.txn(
-                when=[CreateRevision(place.key) == place.create_revision, CreateRevision(claim) == 0],
+                when=self._store.is_free(place),
                 then=[Delete(place.key, previous=True), Get(tries_key), Delete(tries_key)],
                 timeout=timeout,
             )
@@ -378,10 +406,7 @@ class Queue:
                     continue
                 target = other._store.ready_key(place.priority, found.revision, place.id)
                 result = await self._client.txn(
-                    when=[
-                        CreateRevision(place.key) == place.create_revision,
-                        CreateRevision(self._store.claim_key(place.id)) == 0,
-                    ],
+                    when=self._store.is_free(place),
                     then=[Delete(place.key), Delete(self._store.tries_key(place.id)), Put(target, found.first.value)],
                     timeout=timeout,
                 )

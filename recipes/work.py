@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Self
 
-from recipes._base.arguments import Within, duration, number, plain_name, unique_owner, whole_number
+from recipes._base.arguments import Within, duration, in_seconds, number, plain_name, unique_owner, whole_number
 from recipes._base.functions import Handler
 from recipes._base.handling import Stoppable
 from recipes._base.in_time import closing, opening
@@ -29,6 +29,7 @@ from recipes._base.lifecycle import Openable
 from recipes._base.models import Storable, to_value
 from recipes._base.safe_writes import finish
 from recipes._base.wait_until import wait_until
+from recipes._base.work_results import AwaitedResult, inbox_with
 from recipes._slots import Slots
 from recipes.cache import Cache, CacheView
 from recipes.client.backoff import Backoff
@@ -189,17 +190,28 @@ class Work:
     async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait until a job is done, and return its result.
 
+        A name of your own that the pool does not know is waited for: the job may be given yet.
+
         Raises:
-            TimeoutError: the job was not done in time; it may be waiting, under way, or a dead letter.
+            JobFailedError: the job has failed for good; ``error`` says how.
+            NoResultError: the result has expired or was forgotten, or the job was cancelled.
+            TimeoutError: the job was not done in time; it may be waiting or under way.
         """
-        key = self._result_key(job_id)
-
-        async def look() -> tuple[KeyValue | None, bytes, int]:
-            found = await self._client.range(key)
-            return found.first, key.encode(), found.revision
-
-        item = await wait_until(self._client, look, puts=True, timeout=timeout, what=f"job {job_id} is not done")
+        awaited = AwaitedResult(
+            self.queue._store, lambda worker: self._inbox(worker)._store, job_id, self._result_key(job_id)
+        )
+        what = f"job {job_id} is not done"
+        item = await wait_until(
+            self._client, awaited.look, puts=True, deletes=True, timeout=in_seconds(timeout), what=what
+        )
         return item.value
+
+    async def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
+        """Take back a job that waits, in an inbox too, as ``Queue.cancel`` does; return whether there was one."""
+        worker = await inbox_with(self.queue._store, plain_name("job", job_id), timeout=in_seconds(timeout))
+        if worker is not None and await self._inbox(worker).cancel(job_id, timeout=timeout):
+            return True
+        return await self.queue.cancel(job_id, timeout=timeout)
 
     async def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""

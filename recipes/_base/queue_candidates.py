@@ -54,7 +54,7 @@ class Candidates:
         revision: That of the look that found them.
         heard_revision: That of the last news of them.
         untried: Whether nothing has happened since the look.
-        crowded: Whether rivals took all that the last txn tried, although it tried as widely as is allowed.
+        crowded: Whether rivals took all that the last txn tried, although it reckoned with them.
     """
 
     def __init__(self) -> None:
@@ -136,8 +136,10 @@ class Candidates:
         self.free[:NEAR_MAX] = left = [place for place in unclaimed if place.id not in gone]
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
-        self.crowded = not won and self._more and 3 * self._rivalry >= CHOICES
+        self.crowded = not won and self._more and self._rivalry >= LINKS_MAX - 1
         if lost and not self.has_rivals:
             self.doubt()  # it did not ask what else they took
-        self._rivalry += (lost - self._rivalry) * (1 if not won and lost > self._rivalry else WEIGHT)
+            self._rivalry = max(lost, LINKS_MAX - 1)
+        else:
+            self._rivalry += (lost - self._rivalry) * (1 if not won and lost > self._rivalry else WEIGHT)
         self.heard_revision, self._heard_at = revision, now()

@@ -34,7 +34,7 @@ from recipes._base.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.servertime import servers_now
-from recipes.client.txn import Put
+from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
@@ -216,6 +216,10 @@ class QueueStore:
             if not key.endswith("/"):  # else somebody asks for the item's history: recipes._base.history
                 logger.warning("queue %r: %r is no key of an item; left out", self.name, key)
             return None
+
+    def is_free(self, place: Place) -> list[Compare]:
+        """Return the conditions that an item is still there, and that nobody works on it."""
+        return [CreateRevision(place.key) == place.create_revision, CreateRevision(self.claim_key(place.id)) == 0]
 
     # dead letters
 

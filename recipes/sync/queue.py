@@ -112,6 +112,21 @@ class Queue(Face):
         """
         return run(self._inner.put_many(values, priority=priority, delay=delay, id=id, timeout=timeout))
 
+    def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
+        """Take back an item that waits, with or without a delay; return whether there was such an item.
+
+        An item that a consumer has is left alone, and so is a dead letter. To find that an item is not there (any
+        more), the keys of those that wait are read.
+
+        Args:
+            item_id: What :meth:`put` returned.
+            timeout: Deadline of each request in seconds.
+
+        Raises:
+            OutcomeUnknownError: the answer was lost; the item may or may not have been taken back.
+        """
+        return run(self._inner.cancel(item_id, timeout=timeout))
+
     def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
         """Return a consumer: ``with`` it, then iterate over its jobs.
 

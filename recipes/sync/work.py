@@ -257,10 +257,18 @@ class Work(Face):
     def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait until a job is done, and return its result.
 
+        A name of your own that the pool does not know is waited for: the job may be given yet.
+
         Raises:
-            TimeoutError: the job was not done in time; it may be waiting, under way, or a dead letter.
+            JobFailedError: the job has failed for good; ``error`` says how.
+            NoResultError: the result has expired or was forgotten, or the job was cancelled.
+            TimeoutError: the job was not done in time; it may be waiting or under way.
         """
         return run(self._inner.result(job_id, timeout=timeout))
+
+    def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
+        """Take back a job that waits, in an inbox too, as ``Queue.cancel`` does; return whether there was one."""
+        return run(self._inner.cancel(job_id, timeout=timeout))
 
     def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""
