@@ -24,7 +24,7 @@ from dataclasses import fields
 from typing import TYPE_CHECKING
 
 from kvserver.config import IGNORED, Config, Flag, UsageError
-from kvserver.errors import MemberRemovedError, StartupError
+from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -88,6 +88,8 @@ def _timestamp(record: logging.LogRecord) -> str:
 
 def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
     found = {name: value for name, value in vars(record).items() if name not in _STANDARD_FIELDS}
+    if record.levelno >= logging.WARNING:
+        found["help"] = TROUBLESHOOTING
     if record.exc_info and record.exc_info[1] is not None:
         found["stacktrace"] = logging.Formatter().formatException(record.exc_info)
     return found
