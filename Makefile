@@ -60,7 +60,14 @@ docs: $(VENV)/.dev ## build the documentation into docs/_build/html
 pages: $(VENV)/.dev ## renew what pages take from the code: reference, examples, pictures (a changed one needs Go)
 	$(BIN)/python -m tests.docs.pages
 
-bench: $(VENV)/.dev ## compare with genuine etcd on this machine; takes 25 minutes
+$(VENV)/.bench: $(VENV)/.dev
+	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
+	touch $@
+
+bench-recipes: $(VENV)/.bench ## locks and queues beside etcd, redis-py and Dramatiq; takes 4 minutes
+	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
+
+bench: bench-recipes ## that, and the node beside genuine etcd on this machine; takes 30 minutes
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 
@@ -75,4 +82,4 @@ proto: $(VENV)/.dev ## regenerate kvserver/proto from the .proto files
 faces: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 	$(BIN)/python -m recipes.sync.generator
 
-.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench sim proto faces
+.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench-recipes bench sim proto faces

@@ -1,8 +1,9 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
 A run is a file that ``python -m tests.bench --json`` wrote; one alone, one with ``--members 3`` and one with
-``--large`` complete each other. Tables stand in pages between ``<!-- bench NAME -->`` and ``<!-- end -->``. What no run
-has stays as it is. ``--print`` shows the tables and writes nothing.
+``--large`` complete each other, and so does one of ``python -m tests.bench.workloads``. Tables stand in pages between
+``<!-- bench NAME -->`` and ``<!-- end -->``. What no run has stays as it is. ``--print`` shows the tables and writes
+nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import argparse
 import json
 import re
 import sys
-import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,25 +20,28 @@ from tests.bench.cases import ENCRYPTED, SIX
 from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
 from tests.bench.fixed import PERCENTILES
+from tests.bench.markdown import Line, machine, number, table
 from tests.bench.servers import TLS, TLS_ALONE
+from tests.bench.workloads import tables as workloads
 from tests.docs.pages import PICTURES, pages
 
 OURS, THEIRS = "kvserver", "etcd"
 PICTURE = PICTURES / "speed.svg"
 PLACE = re.compile(r"(<!-- bench ([a-z-]+) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
+MEAN = "geometric mean of these six"
 GROWTH = ", growth"
 UNITS = {"us": "microseconds", "B": "bytes"}
 
 Run = dict[str, Any]
-Line = Sequence[str]
 
 
 class Runs:
     """The rows of some runs, by name; of the same row the last run's counts."""
 
-    def __init__(self, runs: Iterable[Run]) -> None:
-        self.runs = list(runs)
+    def __init__(self, runs: Sequence[Run]) -> None:
+        self.runs = [run for run in runs if "rows" in run]
+        self.workloads = [run for run in runs if "workloads" in run]
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
@@ -60,31 +63,6 @@ class Runs:
         return list(dict.fromkeys(self.rows[members, name]["case"] for name in self.names(part, members)))
 
 
-def number(value: float | None, digits: int = 0) -> str:
-    """Return a figure for a table; nothing if there is none.
-
-    >>> number(12345.6), number(0.72, 1), number(None)
-    ('12,346', '0.7', '')
-    """
-    return "" if value is None else f"{value:,.{digits}f}"
-
-
-def table(head: Line, lines: Iterable[Line]) -> str:
-    """Return a table in Markdown, the figures to the right.
-
-    >>> print(table(["", "a"], [["b", "1"]]))
-    | | a |
-    |---|--:|
-    | b | 1 |
-    """
-    rule = "|---" + "|--:" * (len(head) - 1) + "|"
-    return "\n".join([_line(head), rule, *map(_line, lines)])
-
-
-def _line(cells: Line) -> str:
-    return "|" + "|".join(f" {cell} " if cell else " " for cell in cells) + "|"
-
-
 def _mean(ratios: Iterable[float | None]) -> float | None:
     """Return the geometric mean; None unless all were measured."""
     every = list(ratios)
@@ -92,32 +70,19 @@ def _mean(ratios: Iterable[float | None]) -> float | None:
     return geometric_mean(found) if len(found) == len(every) else None
 
 
-def machine(runs: Runs) -> str:
-    """Return what the figures depend on."""
-    run = runs.runs[0]
-    facts = run["environment"]
-    text = (
-        f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, etcd "
-        f"{facts['etcd']}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes and syncs "
-        f"4 KiB in {facts['sync_microseconds']} microseconds. Medians of {run['rounds']} runs."
-    )
-    return textwrap.fill(text, 120)
+def headlines(text: str) -> str:
+    """Return the geometric means alone, from a text with the table of :func:`calls`: they need no run of their own."""
+    line = next(line for line in text.splitlines() if line.startswith(f"| {MEAN} |"))
+    cells = [cell.strip() for cell in line.split("|")]
+    means = ["puts and ranges, geometric mean of six loads", cells[4], cells[7]]
+    return table(["times as fast as etcd", "one member", "three members"], [means])
 
 
 def calls(runs: Runs) -> str:
     """Return calls a second, for one member and for three."""
-    return _calls(runs, [*runs.names("calls"), *runs.names("calls", 3)])
-
-
-def headlines(runs: Runs) -> str:
-    """Return the six rows that the others are judged by."""
-    return _calls(runs, [])
-
-
-def _calls(runs: Runs, others: Iterable[str]) -> str:
     six = [case.name for case in SIX]
     lines = []
-    for name in dict.fromkeys([*six, *others]):
+    for name in dict.fromkeys([*six, *runs.names("calls"), *runs.names("calls", 3)]):
         row = runs.rows.get((1, name)) or runs.rows.get((3, name))
         in_ms = row is not None and row["unit"] == "ms"
         line = [words(name) + (" (ms)" if in_ms else "")]
@@ -126,7 +91,7 @@ def _calls(runs: Runs, others: Iterable[str]) -> str:
             line.append(number(runs.ratio(name, members), 2))
         lines.append(line)
     means = [number(_mean(runs.ratio(name, members) for name in six), 2) for members in (1, 3)]
-    lines.insert(len(six), ["geometric mean of these six", "", "", means[0], "", "", means[1]])
+    lines.insert(len(six), [MEAN, "", "", means[0], "", "", means[1]])
     return table(["", "one member", "etcd", "ratio", "three members", "etcd", "ratio"], lines)
 
 
@@ -246,9 +211,7 @@ def restarts(runs: Runs) -> str:
 
 
 TABLES: dict[str, tuple[str, Callable[[Runs], str]]] = {
-    "machine": ("", machine),
     "calls": ("calls", calls),
-    "headlines": ("calls", headlines),
     "tails": ("tails", tails),
     "longest": ("tails", longest),
     "encrypted": ("TLS", encrypted),
@@ -262,7 +225,9 @@ TABLES: dict[str, tuple[str, Callable[[Runs], str]]] = {
 def tables(runs: Runs) -> dict[str, str]:
     """Return each table whose part was measured, by name."""
     parts = {row["part"] for row in runs.rows.values()}
-    return {name: compose(runs) for name, (part, compose) in TABLES.items() if not part or part in parts}
+    found = {"machine": machine(runs.runs[0])} if runs.runs else {}
+    found |= {name: compose(runs) for name, (part, compose) in TABLES.items() if part in parts}
+    return found | workloads.tables(runs.workloads) if runs.workloads else found
 
 
 def with_figures(text: str, found: dict[str, str]) -> str:
@@ -276,8 +241,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("runs", nargs="+", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
     parser.add_argument("--print", action="store_true", help="show the tables, write nothing")
     options = parser.parse_args(arguments)
-    runs = Runs(json.loads(path.read_text()) for path in options.runs)
+    runs = Runs([json.loads(path.read_text()) for path in options.runs])
     found = tables(runs)
+    places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
+    found["headlines"] = headlines(found.get("calls") or places["calls"])
     if options.print:
         print("\n\n".join(f"{name}:\n\n{text}" for name, text in found.items()))
         return 0

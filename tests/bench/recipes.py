@@ -24,7 +24,7 @@ from pathlib import Path
 import aetcd
 from pydantic import BaseModel
 
-from recipes import Client, Election, HotConfig, Lock, Registry, Resync, Session, Topic
+from recipes import Client, Election, HotConfig, Lock, Registry, Resync, Topic
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 
@@ -40,18 +40,13 @@ async def _clients(stack: AsyncExitStack, endpoint: str, count: int) -> list[Cli
 
 
 def locks(contenders: int) -> Measure:
-    """Contenders that take one lock again and again, each with a connection and a session of its own."""
+    """Contenders that take one lock again and again, as the README does, each with a connection of its own."""
 
     async def measure(endpoint: str, seconds: float) -> dict[str, float]:
         name = f"bench/lock-{contenders}"
         async with AsyncExitStack() as stack:
             clients = await _clients(stack, endpoint, contenders)
-            sessions = [await stack.enter_async_context(Session(client, ttl=TTL_SECONDS)) for client in clients]
-            return await _contend(
-                [Lock(client, name, session=session) for client, session in zip(clients, sessions, strict=True)],
-                contenders,
-                seconds,
-            )
+            return await _contend([Lock(client, name) for client in clients], contenders, seconds)
 
     return measure
 

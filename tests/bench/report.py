@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -157,7 +158,7 @@ def environment(directory: Path) -> dict[str, Any]:
         "python": sys.version.split()[0],
         "kvserver": KVSERVER_VERSION,
         "etcd": _first_line(GenuineEtcd.program, "--version").removeprefix("etcd Version: "),
-        "h2load": _first_line("h2load", "--version"),
+        "h2load": _first_line("h2load", "--version") if shutil.which("h2load") else None,
         "file_system": file_system(directory),
         "sync_microseconds": round(sync_seconds(directory) * 1e6),
         "load_average": round(os.getloadavg()[0], 2),

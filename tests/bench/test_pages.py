@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import drawing, pages, report
+from tests.bench import drawing, markdown, pages, report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
 from tests.bench.pages import Run, Runs
@@ -43,8 +43,7 @@ def test_each_figure_of_a_run_reaches_its_table() -> None:
     assert "| put, 1 client | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["calls"]
     assert "| txn (compare, put), 10 connections x 100 calls | 3 | 2 | 1.50 | | | |" in tables["calls"]
     assert "| geometric mean of these six | | | 1.50 | | | 1.50 |" in tables["calls"]
-    assert tables["calls"].startswith(tables["headlines"])
-    assert "txn" not in tables["headlines"]
+    assert pages.headlines(tables["calls"]).endswith("six loads | 1.50 | 1.50 |")
     assert "| range, 100 connections | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["encrypted"]
     assert "| 500 clients connect at once | 3 | 2 | 1.50 | | | |" in tables["encrypted"]
     assert "| a range of 100,000 keys | 3.0 | 2.0 | 3.0 | 2.0 |" in tables["tails"]
@@ -91,6 +90,6 @@ def test_scales_enclose_what_they_show() -> None:
         assert len(scale) > 1
 
 
-@pytest.mark.parametrize("module", [drawing, pages])
+@pytest.mark.parametrize("module", [drawing, markdown, pages])
 def test_the_examples_in_docstrings_hold(module: object) -> None:
     assert doctest.testmod(module).failed == 0  # type: ignore[arg-type]

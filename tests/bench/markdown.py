@@ -1,0 +1,47 @@
+"""Figures, tables and the machine that they are from, as the documentation shows them."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+Line = Sequence[str]
+
+
+def number(value: float | None, digits: int = 0) -> str:
+    """Return a figure for a table; nothing if there is none.
+
+    >>> number(12345.6), number(0.72, 1), number(None)
+    ('12,346', '0.7', '')
+    """
+    return "" if value is None else f"{value:,.{digits}f}"
+
+
+def table(head: Line, lines: Iterable[Line]) -> str:
+    """Return a table in Markdown, the figures to the right.
+
+    >>> print(table(["", "a"], [["b", "1"]]))
+    | | a |
+    |---|--:|
+    | b | 1 |
+    """
+    rule = "|---" + "|--:" * (len(head) - 1) + "|"
+    return "\n".join([_line(head), rule, *map(_line, lines)])
+
+
+def _line(cells: Line) -> str:
+    return "|" + "|".join(f" {cell} " if cell else " " for cell in cells) + "|"
+
+
+def machine(run: dict[str, Any]) -> str:
+    """Return what the figures depend on."""
+    facts = run["environment"]
+    others = f", {facts['others']}" if facts.get("others") else ""
+    runs = f"Medians of {run['rounds']} runs" if run["rounds"] > 1 else "One run"
+    text = (
+        f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, etcd "
+        f"{facts['etcd']}{others}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes "
+        f"and syncs 4 KiB in {facts['sync_microseconds']} microseconds. {runs}."
+    )
+    return textwrap.fill(text, 120)

@@ -1,0 +1,70 @@
+"""The benchmark of the recipes runs real processes, counts no broken run, and writes only its own tables."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.bench import pages
+from tests.bench.load import LoadError
+from tests.bench.servers import BenchServer
+from tests.bench.test_pages import FACTS
+from tests.bench.workloads import on_redis, programs, rates, reads
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[BenchServer]:
+    with closing(BenchServer("kvserver", tmp_path / "data")) as started:
+        yield started
+
+
+@pytest.mark.processes
+def test_reads_locks_and_workers_are_measured_on_a_node(server: BenchServer) -> None:
+    assert tuple(reads.measure(server, 300)) == reads.READS
+    programs.fill_queue(server.endpoint, 500)
+    for rate in (rates.LOCK, rates.ASYNC_LOCK, replace(rates.QUEUE_THREADS, processes=2)):
+        before = server.revision()
+        done = 0.2 * rates.measure(rate, rate.program, server.endpoint, 0.2)
+        assert done < server.revision() - before
+
+
+@pytest.mark.processes
+def test_a_run_does_not_count_when_the_backlog_is_gone_or_a_process_fails(server: BenchServer) -> None:
+    with pytest.raises(LoadError, match="the backlog of 1 was done"):
+        rates.measure(replace(rates.PUT, backlog=1), rates.PUT.program, server.endpoint, 1)
+    with pytest.raises(LoadError, match="a client process ended"):
+        rates.measure(rates.PUT, partial(programs.blocking_worker, threads=0, seconds=0), server.endpoint, 1)
+
+
+def test_a_missing_server_is_named_with_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert "conda-forge redis-server" in on_redis.missing()[-1]
+
+
+def test_a_run_reaches_the_pages_without_the_other_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    figures = {
+        rates.LOCK.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500], "redis": [1250]},
+        rates.QUEUE_1.name: {"kvserver-3": [400]},
+        rates.QUEUE_10.name: {"kvserver-3": [1000]},
+        reads.PAST: {"etcd-3": [9.87]},
+    }
+    run, page = tmp_path / "run.json", tmp_path / "page.md"
+    run.write_text(json.dumps({"environment": FACTS, "rounds": 3, "workloads": figures}))
+    kept = {"machine": "last year's\n", "calls": f"| {pages.MEAN} | | | 3.19 | | | 2.03 |\n"}
+    places = kept | dict.fromkeys(("headlines", "recipe-headlines", "recipe-scaling", "past-reads"), "")
+    page.write_text("".join(f"<!-- bench {name} -->\n{text}<!-- end -->\n" for name, text in places.items()))
+    monkeypatch.setattr(pages, "pages", lambda: [page])
+    assert pages.main([str(run)]) == 0
+    written = {place[2]: place[3] for place in pages.PLACE.finditer(page.read_text())}
+    assert written.items() > kept.items()
+    assert "| 3.19 | 2.03 |" in written["headlines"]
+    assert "| `with Lock(kv, name)` | 1,000 | 500 | | | 1,250 |" in written["recipe-headlines"]
+    assert written["recipe-headlines"].endswith("\nOne member is slower than Redis by 20 % with locks.\n")
+    assert "| queue, 10 workers against 1 | | | 2.50 | | |" in written["recipe-scaling"]
+    assert "keys, a revision ago | | | | 9.9 |" in written["past-reads"]
