@@ -49,8 +49,8 @@ _USAGE = """Usage:
   kvserver cert init|member|client|revoke DIR
     Make the certificates of a secure cluster; see kvserver cert --help.
 
-  kvserver systemd-unit
-    Print the unit with which systemd runs this program.
+  kvserver systemd-unit [flags]
+    Print the unit with which systemd runs this program; see kvserver systemd-unit --help.
 
   kvserver --version
     Show the version of kvserver, and of etcd that it is compatible with.
@@ -171,10 +171,12 @@ def reopen_log_files() -> None:
 
 def version_text() -> str:
     """Return the lines of ``--version``; the first four are in the form that tools parse of etcd's."""
+    from kvserver.commit import commit
+
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     return (
         f"etcd Version: {ETCD_VERSION}\n"
-        f"Git SHA: kvserver-{KVSERVER_VERSION}\n"
+        f"Git SHA: {commit() or f'kvserver-{KVSERVER_VERSION}'}\n"
         f"Go Version: none\n"
         f"Go OS/Arch: {platform.system().lower()}/{machine}\n"
         f"kvserver Version: {KVSERVER_VERSION}\n"
@@ -354,11 +356,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from kvserver.certificates import main as run_cert
 
         return run_cert(arguments[1:])
-    if arguments == ["systemd-unit"]:
-        from kvserver.systemd import unit_text
+    if arguments[:1] == ["systemd-unit"]:
+        from kvserver.systemd import main as print_unit
 
-        sys.stdout.write(unit_text())
-        return 0
+        return print_unit(arguments[1:])
     flags = {word.lstrip("-") for word in arguments if word.startswith("-")}
     if flags & {"h", "help"}:
         sys.stdout.write(help_text())

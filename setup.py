@@ -1,0 +1,30 @@
+"""Writes the commit into what is built, for ``kvserver --version``. All else is in ``pyproject.toml``."""
+
+from pathlib import Path
+from runpy import run_path
+
+from setuptools import setup
+from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
+
+
+def stamp(root: str) -> None:
+    """Write the commit into the copy of the package below a directory."""
+    module = run_path("kvserver/commit.py")
+    Path(root, "kvserver", module["STAMP"]).write_text(module["commit"]() + "\n")
+
+
+class StampedBuild(build_py):
+    def run(self) -> None:
+        super().run()
+        if not self.editable_mode:  # an editable install follows its checkout
+            stamp(self.build_lib)
+
+
+class StampedSources(sdist):
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        stamp(base_dir)
+
+
+setup(cmdclass={"build_py": StampedBuild, "sdist": StampedSources})

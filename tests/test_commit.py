@@ -1,0 +1,45 @@
+"""``kvserver --version`` tells two builds apart."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from runpy import run_path
+
+import pytest
+
+from kvserver import commit
+from kvserver.cli import version_text
+
+ROOT = Path(__file__).parents[1]
+
+
+def run(directory: Path, *command: str) -> str:
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def told(root: Path) -> str:
+    return str(run_path(str(root / "kvserver/commit.py"))["commit"]())
+
+
+def test_a_build_keeps_its_commit_and_a_checkout_tells_its_state(tmp_path: Path) -> None:
+    (tmp_path / "kvserver").mkdir()
+    for name in ("setup.py", "kvserver/__init__.py", "kvserver/commit.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    assert told(tmp_path) == ""
+    git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
+    for words in ("init", "add .", "commit -m first"):
+        run(tmp_path, *git, *words.split())
+    first = run(tmp_path, *git, "rev-parse", "--short", "HEAD")
+    run(tmp_path, sys.executable, "setup.py", "build_py", "--build-lib=built")
+    (tmp_path / "kvserver/__init__.py").write_text("")
+    assert (told(tmp_path / "built"), told(tmp_path)) == (first, f"{first}-dirty")
+    (tmp_path / "built/kvserver" / commit.STAMP).unlink()
+    assert told(tmp_path / "built") == "", "the repository around an installed package is another project's"
+
+
+def test_the_commit_stands_where_etcd_has_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commit, "commit", lambda: "1234abc")
+    assert "\nGit SHA: 1234abc\n" in version_text()

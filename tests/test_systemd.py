@@ -1,0 +1,66 @@
+"""The printed unit lets the node reach the places that its flags name."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvserver import systemd
+from kvserver.cli import main
+
+
+@pytest.fixture(autouse=True)
+def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/kv/bin/kvserver"])
+    monkeypatch.setattr(sys, "executable", "/opt/kv/bin/python")
+    monkeypatch.setattr(systemd, "__file__", "/opt/kv/lib/systemd.py")
+
+
+def added(*flags: str) -> set[str]:
+    return set(systemd.unit_text(flags).splitlines()) - set(systemd.unit_text().splitlines())
+
+
+@pytest.mark.parametrize("kind", ["backup", "wal", "data"])
+def test_a_folder_is_set_mounted_and_writable(kind: str) -> None:
+    variable = f"Environment=ETCD_{kind.upper()}_DIR=/mnt/x"
+    assert added(f"--{kind}-dir", "/mnt/x") == {variable, "RequiresMountsFor=/mnt/x", "ReadWritePaths=-/mnt/x"}
+
+
+@pytest.mark.parametrize(
+    ("flag", "lines"),
+    [
+        ("--log-outputs=stderr,/dev/null,/var/log/kv/node.log", {"ReadWritePaths=-/var/log/kv"}),
+        ("--backup-dir=/mnt/100% safe", {'ReadWritePaths="-/mnt/100%% safe"'}),
+        ("--data-dir=/var/lib/kvserver/data", set()),
+        ("--cert-dir=/etc/kvserver", set()),
+        ("--peer-key-file=/home/ada/key.pem", {"ProtectHome=read-only"}),
+        ("--auth-token=jwt,priv-key=/home/ada/key.pem", {"ProtectHome=read-only"}),
+        ("--initial-snapshot=/tmp/backup.db", {"PrivateTmp=no"}),
+    ],
+)
+def test_protection_gives_way_where_it_has_to(flag: str, lines: set[str]) -> None:
+    assert {line for line in added(flag) if not line.startswith(("Environment", "Requires"))} == lines
+
+
+def test_the_paths_of_a_configuration_file_count(tmp_path: Path) -> None:
+    path = tmp_path / "node.yaml"
+    path.write_text("wal-dir: /mnt/log")
+    assert added(f"--config-file={path}") >= {f"Environment=ETCD_CONFIG_FILE={path}", "ReadWritePaths=-/mnt/log"}
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"),
+    [
+        ("--backup-dir=backups", "backups is relative"),
+        ("--backups-dir=/b", "did you mean --backup-dir"),
+        ("--name=a\nb", "control character"),
+        ("--port=1", "--listen-client-urls"),
+    ],
+)
+def test_a_mistake_prints_no_unit(flag: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["systemd-unit", flag]) == 2
+    printed = capsys.readouterr()
+    assert not printed.out
+    assert message in printed.err
