@@ -230,7 +230,7 @@ experimental-distributed-tracing-address experimental-distributed-tracing-servic
 experimental-distributed-tracing-instance-id experimental-distributed-tracing-sampling-rate
 distributed-tracing-address distributed-tracing-service-name distributed-tracing-instance-id
 distributed-tracing-sampling-rate experimental-downgrade-check-time downgrade-check-time
-experimental-enable-v2v3 experimental-warning-unary-request-duration warning-unary-request-duration
+experimental-enable-v2v3
 local-address log-package-levels log-rotation-config-json logger proxy proxy-dial-timeout
 proxy-failure-wait proxy-read-timeout proxy-refresh-interval proxy-write-timeout
 raft-read-timeout raft-write-timeout v2-deprecation

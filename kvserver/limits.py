@@ -504,3 +504,6 @@ PASSWORD_GUESSERS_MAX = 10_000
 
 PASSWORDS_KNOWN_MAX = 1000
 """Users whose password is known to be right without comparing it again."""
+
+SLOW_REQUEST_SECONDS = 0.3
+"""A request that takes longer is logged: etcd's default."""

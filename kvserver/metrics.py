@@ -27,6 +27,12 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 DISK_SECONDS = tuple(0.001 * 2**power for power in range(14))
 """Bounds of the histograms of disk operations, 1 ms to 8 s: etcd's."""
 
+APPLY_SECONDS = tuple(0.0001 * 2**power for power in range(20))
+"""Bounds of the times of applying and of ranges, 0.1 ms to 52 s: etcd's."""
+
+TRANSFER_SECONDS = tuple(0.1 * 2**power for power in range(10))
+"""Bounds of the times of receiving a snapshot, 0.1 s to 51 s: etcd's."""
+
 
 class Histogram:
     """Counts of observations below each bound; plain enough to be updated on warm paths.
@@ -105,6 +111,12 @@ etcd_server_healthchecks_total{type,name,status} counter The total number of eac
 etcd_disk_wal_fsync_duration_seconds histogram The latency distributions of fsync called by WAL.
 etcd_disk_backend_commit_duration_seconds histogram The latency distributions of commits: the log is the backend, so these are the same as of its fsync.
 etcd_server_apply_duration_seconds{version,op,success} histogram The latency distributions of applying committed entries; those committed together count once.
+etcd_server_request_duration_seconds{type,success} histogram Time from the handler of a request to its answer.
+etcd_server_range_duration_seconds{success} histogram Time that Range requests take in the store, without the wait for the leader.
+etcd_disk_wal_write_duration_seconds histogram Time of writes of the log: each is durable when it ends, so these are the same as of its fsync.
+etcd_snap_fsync_duration_seconds histogram Time to make a snapshot of this member durable.
+etcd_snap_db_fsync_duration_seconds histogram Time to make a snapshot durable that came from the leader.
+etcd_snap_db_save_total_duration_seconds histogram Time to receive and save a snapshot from the leader.
 etcd_server_client_requests_total{type,client_api_version} counter The total number of client requests per client version.
 etcd_network_known_peers{Local,Remote} gauge The current number of known peers.
 etcd_disk_wal_write_bytes_total gauge Total number of bytes written in WAL.
@@ -146,6 +158,7 @@ kvserver_info{version,python_version} gauge 1 for the labels of this kvserver.
 kvserver_client_connections{protocol} gauge Open client connections by protocol.
 kvserver_refused_connections_total counter Connections closed because they spoke neither gRPC nor HTTP.
 kvserver_http_requests_total counter HTTP requests read, gateway and pages.
+kvserver_slow_requests_total{method} counter Requests that took longer than --warning-unary-request-duration.
 kvserver_loop_stall_seconds histogram Delays of the event loop beyond its schedule.
 kvserver_gc_pause_seconds histogram Pauses of the cyclic garbage collector.
 kvserver_wal_batch_entries histogram Entries written with one fsync.
@@ -243,7 +256,7 @@ def _line(name: str, labels: str, value: float) -> str:
 
 @lru_cache(maxsize=10_000)  # hundreds of samples have labels, and these hardly change
 def _labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
-    """Return a sample's labels.
+    """Return a sample's labels in Go's order: by name, a bucket's bound last.
 
     >>> _labels(("to", "by"), ("b", 'a "b"')), _labels((), ())
     ('{by="a \\\\"b\\\\"",to="b"}', '')
@@ -254,7 +267,7 @@ def _labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
         f'{label}="{text}"'
         for label, text in (
             (label, str(text).replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\""))
-            for label, text in sorted(zip(names, values, strict=True))
+            for label, text in sorted(zip(names, values, strict=True), key=lambda pair: (pair[0] == "le", pair[0]))
         )
     )
     return f"{{{','.join(escaped)}}}"

@@ -31,6 +31,7 @@ from kvserver.node.service import NodeService
 from kvserver.node.shell.crash_points import CrashPoints
 from kvserver.node.shell.monitor import Monitor, node_samples
 from kvserver.node.shell.runner import Runner
+from kvserver.node.shell.slow_requests import SlowRequests
 from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
 from kvserver.node.start.founding import ClusterView, encode_members, is_expected
 from kvserver.peer import Identity, Network, Pages, fetch_view
@@ -144,6 +145,11 @@ class Server:
             )
             self._runner = runner
             metrics.add_source(node_samples(engine, monitor, config.quota_bytes))
+            slow_requests = SlowRequests(engine, monitor)
+            service.times.slow_seconds = config.warning_unary_request_duration or limits.SLOW_REQUEST_SECONDS
+            service.times.on_slow = slow_requests.note
+            metrics.add_source(slow_requests.samples)
+            metrics.add_source(service.times.samples)
             metrics.add_source(network.samples)
             metrics.add_source(expiries.samples)
             machine = engine.machine

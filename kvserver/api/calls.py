@@ -16,15 +16,18 @@ whose deadline has passed: the client resets the stream then.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Protocol, TypeVar
+from types import MethodType
+from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from kvserver import errors
 from kvserver.errors import Code, KvError
 from kvserver.node.core.transport import Done, Result
+from kvserver.node.request_times import RequestTimes, SlowRequest
 from kvserver.node.users import Caller, Users, asking
 from kvserver.proto.health_pb2 import HealthCheckRequest
 from kvserver.proto.rpc_pb2 import RangeRequest, StatusRequest
@@ -33,6 +36,12 @@ from kvserver.wire.server import RequestHead, Responder, UnaryHandler
 log = logging.getLogger(__name__)
 
 Request = TypeVar("Request")
+
+Call = tuple[Responder, int, Any, int, float]
+"""A call under way: connection, stream id, the request, its size, and when it began."""
+
+Answer = Callable[[Call, Result], None]
+"""Completes a call. Bound to one it is a facade's ``done``: by ``MethodType``, which costs less than ``partial``."""
 
 HAS_LEADER = b"hasleader"
 VERSION = b"client-api-version"
@@ -50,6 +59,8 @@ class Leadership(Protocol):
     """Whether not every call is served: this member is a learner, or authentication is enabled."""
     users: Users
     """Who may do what."""
+    times: RequestTimes
+    """How long requests take."""
 
     @property
     def is_leaderless(self) -> bool:
@@ -103,14 +114,40 @@ def internal_error(method: str) -> KvError:
     return KvError(INTERNAL_ERROR_TEXT, Code.UNKNOWN)
 
 
-def answer(conn: Responder, stream_id: int, result: Result) -> None:
-    """Complete a unary call. Hot: one call an answer; ``partial(answer, conn, stream_id)`` is a facade's ``done``."""
-    if isinstance(result, bytes):
-        conn.respond(stream_id, result)
-    elif isinstance(result, list):
-        conn.respond_in_parts(stream_id, result)
-    else:
-        conn.fail(stream_id, result.code, result.message)
+def answering(times: RequestTimes, name: str) -> Answer:
+    """Return the function that completes the calls of a method, and counts how long each took."""
+    answer = _answering(times, name)
+    if name != "Txn":
+        return answer
+    answer_read = _answering(times, "ReadonlyTxn")
+
+    def answer_txn(call: Call, result: Result) -> None:
+        (answer_read if call[2].is_read_only else answer)(call, result)
+
+    return answer_txn
+
+
+def _answering(times: RequestTimes, name: str) -> Answer:
+    durations, now = times.of(name), times.now
+
+    def answer(call: Call, result: Result) -> None:
+        """Hot: one call an answer, so ``Histogram.observe`` is written out."""
+        conn, stream_id, request, size, started = call
+        histogram = durations.succeeded
+        if isinstance(result, bytes):
+            conn.respond(stream_id, result)
+        elif isinstance(result, list):
+            conn.respond_in_parts(stream_id, result)
+        else:
+            conn.fail(stream_id, result.code, result.message)
+            histogram = durations.failed
+        seconds = now() - started
+        histogram.counts[bisect_left(histogram.bounds, seconds)] += 1
+        histogram.total += seconds
+        if seconds > times.slow_seconds:
+            times.on_slow(SlowRequest(name, request, size, conn.peer, result, started, seconds))
+
+    return answer
 
 
 def refuse(conn: Responder, stream_id: int, method: str, error: Exception) -> None:
@@ -136,12 +173,12 @@ def _restricted_call(
     request: Request,
     check: Callable[[Request], object],
     start: Callable[[Done], None],
+    done: Done,
 ) -> None:
     """Make a call that not everybody may make, or not here."""
     if node.is_learner and not is_for_learners(request):
         raise learner_error(head.metadata)
     check(request)
-    done = partial(answer, conn, stream_id)
     admitted = node.users.admitted(head, request, done) if node.users.enabled else None
     if admitted is None:
         _judged_call(node.users, name, conn, stream_id, head, request, start, done)
@@ -195,6 +232,7 @@ def write_call(
         check: raises a :class:`KvError` for a request that no state could make valid.
         method: the facade's method.
     """
+    answer, now = answering(node.times, name), node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
@@ -204,12 +242,13 @@ def write_call(
                 if error is not None:
                     raise error
             request = parse(message)
+            done = MethodType(answer, (conn, stream_id, request, len(message), now()))
             if node.is_restricted:
                 start = partial(method, message, request)
-                _restricted_call(node, name, conn, stream_id, head, request, check, start)
+                _restricted_call(node, name, conn, stream_id, head, request, check, start, done)
                 return
             check(request)
-            method(message, request, partial(answer, conn, stream_id))
+            method(message, request, done)
         except Exception as error:
             refuse(conn, stream_id, name, error)
 
@@ -224,6 +263,7 @@ def read_call(
     method: Callable[[Request, Done], None],
 ) -> UnaryHandler:
     """Make the handler of a call that is answered from the state. Hot: one call a client read (benchmark ``range``)."""
+    answer, now = answering(node.times, name), node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
@@ -233,11 +273,12 @@ def read_call(
                 if error is not None:
                     raise error
             request = parse(message)
+            done = MethodType(answer, (conn, stream_id, request, len(message), now()))
             if node.is_restricted:
-                _restricted_call(node, name, conn, stream_id, head, request, check, partial(method, request))
+                _restricted_call(node, name, conn, stream_id, head, request, check, partial(method, request), done)
                 return
             check(request)
-            method(request, partial(answer, conn, stream_id))
+            method(request, done)
         except Exception as error:
             refuse(conn, stream_id, name, error)
 

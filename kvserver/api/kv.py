@@ -60,7 +60,8 @@ def _range_call(node: NodeService) -> UnaryHandler:
     Such a request is the tag of ``key``, its length, and the key. Hot: one call a client read (benchmark ``range``).
     """
     general = read_call(node, "Range", RangeRequest.FromString, check_range, node.range)
-    get, get_as_user = node.get, node.get_as_user
+    plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)  # nothing can be wrong with it
+    get, get_as_user, times = node.get, node.get_as_user, node.times
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         size = len(message) - 2
@@ -72,9 +73,12 @@ def _range_call(node: NodeService) -> UnaryHandler:
         ):
             answer = get_as_user(metadata, message[2:]) if node.is_restricted else get(message[2:])
             if answer is not None:
+                times.quick_gets += 1
                 conn.respond(stream_id, answer)
-                return
-        general(conn, stream_id, head, message)
+            else:
+                plain(conn, stream_id, head, message)
+        else:
+            general(conn, stream_id, head, message)
 
     return handle
 

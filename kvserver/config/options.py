@@ -28,6 +28,7 @@ from kvserver.flags import (
     parse_urls,
     parse_words,
 )
+from kvserver.limits import SLOW_REQUEST_SECONDS
 
 DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://localhost:2379"
@@ -306,6 +307,14 @@ class Options:
         "Warn when a request takes longer than this to apply.",
         shown="100ms",
         aliases=("experimental-warning-apply-duration",),
+    )
+    warning_unary_request_duration: float = flag(
+        SLOW_REQUEST_SECONDS,
+        parse_duration,
+        MONITORING,
+        "Warn when a unary request takes longer than this, and say where the time went; 0 stands for the default.",
+        shown="300ms",
+        aliases=("experimental-warning-unary-request-duration",),
     )
     watch_progress_notify_interval: float = flag(
         PROGRESS_INTERVAL_SECONDS,

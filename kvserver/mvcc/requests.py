@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterator
 from itertools import accumulate
+from operator import attrgetter
 
 from kvserver import errors
 from kvserver.limits import ANSWER_PART_BYTES
@@ -64,20 +65,12 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise errors.EmptyKeyError
 
 
+_read_options = attrgetter(*RangeOptions._fields)
+
+
 def options_of(request: RangeRequest) -> RangeOptions:
-    """Take a range request's options."""
-    return RangeOptions(
-        request.limit,
-        request.revision,
-        request.sort_order,
-        request.sort_target,
-        request.keys_only,
-        request.count_only,
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    )
+    """Take a range request's options. Hot: in every range, so past the constructor, which is written in Python."""
+    return tuple.__new__(RangeOptions, _read_options(request))
 
 
 Answer = bytes | list[bytes]

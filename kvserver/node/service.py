@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
+from functools import partial
 from math import ceil
 from typing import Protocol, TypeVarTuple
 
@@ -31,6 +32,7 @@ from kvserver.node.core.membership import Member, addition, member_id_of, promot
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.leases import Leases
+from kvserver.node.request_times import RequestTimes
 from kvserver.node.users import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
 from kvserver.proto.rpc_pb2 import (
     NOSPACE,
@@ -131,6 +133,7 @@ class NodeService:
         is_learner: whether this member does not vote yet.
         is_restricted: whether not every call is served: this member is a learner, or authentication is enabled.
         users: who may do what.
+        times: how long requests take.
     """
 
     def __init__(
@@ -164,6 +167,7 @@ class NodeService:
         self.is_learner = False
         self.is_restricted = False
         self.users = Users(engine, signed_tokens)
+        self.times = RequestTimes(clock.monotonic)
         self._at_once: ReadsAtOnce = engine
         """Says whether a call can be answered without waiting, and without a look at who makes it."""
         engine.on_members = self._members_changed
@@ -214,17 +218,27 @@ class NodeService:
             self._engine.read(lambda error: done(error) if error is not None else self._range_now(request, done))
 
     def _range_now(self, request: RangeRequest, done: Done) -> None:
-        store = self._store
+        store, times = self._store, self.times
+        now = times.now
+        started = now()
         try:
             if (
                 request.range_end
                 and store.estimate(request.key, request.range_end, options_of(request)) > store.SLICE_KEYS
             ):
-                self._engine.add_job(self._machine.range_slices(request), done)
+                self._engine.add_job(self._machine.range_slices(request), partial(self._range_ended, started, done))
                 return
-            done(self._machine.range(request))
+            answer = self._machine.range(request)
         except KvError as error:
-            done(error)
+            self._range_ended(started, done, error)
+            return
+        times.ranges.succeeded.observe(now() - started)
+        done(answer)
+
+    def _range_ended(self, started: float, done: Done, result: Result) -> None:
+        ranges = self.times.ranges
+        (ranges.failed if isinstance(result, KvError) else ranges.succeeded).observe(self.times.now() - started)
+        done(result)
 
     async def range_stream(self, request: RangeRequest) -> AsyncGenerator[bytes, None]:
         """Read a range at one revision in chunks that merge into the answer of :meth:`range`.

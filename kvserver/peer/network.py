@@ -366,7 +366,7 @@ class Network:
                 (f"{one:x}",): number for one, number in self._broken_before.items()
             },
             "etcd_network_peer_round_trip_time_seconds": {to: one.round_trips for to, one in outgoing.items()},
-            "etcd_network_known_peers": {(own, *to): 1.0 for to in outgoing},
+            "etcd_network_known_peers": {(own, *to): 1.0 for to in ((own,), *outgoing)},
             "etcd_network_active_peers": {(own, *to): float(one.is_up) for to, one in outgoing.items()},
             "etcd_network_disconnected_peers_total": {(own, *to): one.losses for to, one in outgoing.items()},
         }

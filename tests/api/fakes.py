@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -10,6 +11,7 @@ from kvserver.errors import KvError
 from kvserver.mvcc import Store, WatchableStore, WatchSink, WatchStream
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.transport import Done
+from kvserver.node.request_times import RequestTimes
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, RangeRequest, ResponseHeader
 from kvserver.wire.limits import WireLimits
@@ -108,6 +110,7 @@ class FakeNode:
         self.is_learner = False
         self.is_restricted = False
         self.users = FakeUsers()
+        self.times = RequestTimes(time.monotonic)
         self.bcrypt_cost = 4
         self.member_id = 8
         self.request_bytes_max = 1_572_864

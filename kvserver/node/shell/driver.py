@@ -33,10 +33,11 @@ from typing import Protocol, TypeVar
 
 from kvserver import limits
 from kvserver.errors import KvError, MemberRemovedError, StartupError
-from kvserver.metrics import Histogram
+from kvserver.metrics import APPLY_SECONDS, TRANSFER_SECONDS, Histogram
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.persistence import LogWrite, SnapshotOrder
 from kvserver.node.core.transport import Done
+from kvserver.node.shell.delays import NOTABLE_SECONDS, Delays, note_slice
 from kvserver.raft import Message, Snapshot
 from kvserver.runtime import Clock
 from kvserver.storage import Position, SnapshotInfo, Snapshotter, StorageFailedError, Wal
@@ -99,8 +100,12 @@ def result_or_error(work: Callable[[], T]) -> T | Exception:
         return error
 
 
-APPLY_BOUNDS = tuple(0.0001 * 2**power for power in range(20))
-"""Bounds of the times of applying, 0.1 ms to 52 s: etcd's."""
+def _timed(clock: Clock, seconds: Histogram, work: Callable[[], T]) -> T:
+    """Do some work, and count how long it took if it succeeds."""
+    started = clock.monotonic()
+    result = work()
+    seconds.observe(clock.monotonic() - started)
+    return result
 
 
 class Measurements:
@@ -108,9 +113,13 @@ class Measurements:
 
     def __init__(self) -> None:
         self.fsync_seconds = Histogram()
-        self.apply_seconds = Histogram(APPLY_BOUNDS)
+        self.apply_seconds = Histogram(APPLY_SECONDS)
         self.batch_entries = Histogram(BATCH_BOUNDS)
         self.snapshot_seconds = Histogram()
+        self.snapshot_fsync_seconds = Histogram()
+        self.received_seconds = Histogram(TRANSFER_SECONDS)
+        self.received_fsync_seconds = Histogram()
+        self.delays = Delays()
         self.wal_bytes = 0
         self.slow_applies = 0
         self.late_heartbeats = 0
@@ -257,6 +266,8 @@ class Driver:
             engine.apply()
             seconds = now() - started
             self._measurements.apply_seconds.observe(seconds)
+            if seconds > NOTABLE_SECONDS:
+                self._measurements.delays.apply.append((started, started + seconds))
             if self._begun:
                 self._finish()
             answers = engine.tell()
@@ -292,10 +303,14 @@ class Driver:
         self._work_scheduled = False
         if self.failure is not None or self._stopping:
             return
-        until = self._clock.monotonic() + self._work_slice_seconds
+        delays = self._measurements.delays
+        spans = delays.apply if self.engine.is_amid_entry else delays.scan
+        started = self._clock.monotonic()
+        until = started + self._work_slice_seconds
         try:
             while more := self.engine.work():
-                if self._clock.monotonic() >= until:
+                if (now := self._clock.monotonic()) >= until:
+                    note_slice(spans, started, now)
                     break
         except Exception as error:
             self._fail(error)
@@ -341,7 +356,7 @@ class Driver:
         busy = self._receiving is not None and self._receiving.is_open
         if busy or self.is_stopping or message.snapshot is None or not self.engine.wants_snapshot(message):
             return None
-        self._receiving = ReceivedSnapshot(self._snapshotter, message.snapshot)
+        self._receiving = ReceivedSnapshot(self._snapshotter, message.snapshot, self._clock, self._measurements)
         return self._receiving
 
     def install_snapshot(self, message: Message) -> None:
@@ -383,6 +398,7 @@ class Driver:
         is_small = sum(len(payload) for _, payload in records) <= limits.INLINE_WRITE_BYTES_MAX
         # While an entry takes many steps, nobody is answered sooner if the loop waits for the disk.
         if self.engine.is_amid_entry or not is_small or not lane.is_quick:
+            self._measurements.delays.writing_since = self._written_at
             lane.submit(partial(wal.write, records), partial(self._write_ended, write))
         elif self.engine.is_alone and ready and entries and len(records) == 1 and not ready.messages_after_persist:
             position = wal.begin(records)
@@ -403,10 +419,14 @@ class Driver:
 
     def _measure_write(self) -> None:
         measurements = self._measurements
-        measurements.fsync_seconds.observe(self._clock.monotonic() - self._written_at)
+        seconds = self._clock.monotonic() - self._written_at
+        measurements.fsync_seconds.observe(seconds)
+        if seconds > NOTABLE_SECONDS:
+            measurements.delays.disk.append((self._written_at, self._written_at + seconds))
         measurements.wal_bytes = self._wal.bytes_written
 
     def _write_ended(self, write: LogWrite, outcome: Position | Exception) -> None:
+        self._measurements.delays.writing_since = None
         if self.failure is not None:  # the member ended meanwhile, and its stop waits for this
             self.engine.write_failed()
             self._after_turn()
@@ -523,6 +543,10 @@ class Driver:
         self._saving = True
         _SnapshotSave(self, order, self._snapshotter, self._snapshot_lane, self._clock.monotonic()).begin()
 
+    def commit_snapshot(self, writer: SnapshotWriter) -> SnapshotInfo:
+        """Make a snapshot durable, and return what it is; called in the lane."""
+        return _timed(self._clock, self._measurements.snapshot_fsync_seconds, writer.commit)
+
     def snapshot_ended(self, order: SnapshotOrder, outcome: SnapshotInfo | Exception | None, started: float) -> None:
         """Note that a snapshot is durable, or why it is not; None if it was given up."""
         self._saving = False
@@ -577,7 +601,7 @@ class _SnapshotSave:
                 outcome = error
             else:
                 if chunk is None:
-                    self._lane.submit(writer.commit, self._end)
+                    self._lane.submit(partial(self._driver.commit_snapshot, writer), self._end)
                 else:
                     self._lane.submit(partial(writer.write, chunk), self._next)
                 return
@@ -605,9 +629,14 @@ class ReceivedSnapshot:
     Args:
         snapshotter: the member's snapshots.
         snapshot: what the other member announced.
+        clock: monotonic time.
+        measurements: gets how long it took.
     """
 
-    def __init__(self, snapshotter: Snapshotter, snapshot: Snapshot) -> None:
+    def __init__(self, snapshotter: Snapshotter, snapshot: Snapshot, clock: Clock, measurements: Measurements) -> None:
+        self._clock = clock
+        self._measurements = measurements
+        self._started = clock.monotonic()
         self._snapshotter = snapshotter
         self._snapshot = snapshot
         self._writer: SnapshotWriter | None = None
@@ -620,7 +649,8 @@ class ReceivedSnapshot:
 
     def commit(self) -> None:
         """Make the file durable."""
-        self._file().commit()
+        _timed(self._clock, self._measurements.received_fsync_seconds, self._file().commit)
+        self._measurements.received_seconds.observe(self._clock.monotonic() - self._started)
         self.is_open = False
 
     def abort(self) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 
 from kvserver.metrics import Histogram, Value
 from kvserver.node.core.engine import Engine
+from kvserver.node.shell.delays import NOTABLE_SECONDS
 from kvserver.node.shell.driver import Measurements
 from kvserver.runtime import Clock
 
@@ -23,7 +24,8 @@ class Monitor(Measurements):
         super().__init__()
         self._clock = clock
         self._handle: asyncio.TimerHandle | None = None
-        self._due = 0.0
+        self.due = 0.0
+        """When the loop should come by next: it has been stalled since then if that is past."""
         self._gc_started = 0.0
         self.stalls = Histogram(STALL_BOUNDS_SECONDS)
         self.worst_stall_seconds = 0.0
@@ -42,12 +44,14 @@ class Monitor(Measurements):
             gc.callbacks.remove(self._collector)
 
     def _schedule(self) -> None:
-        self._due = self._clock.monotonic() + self.INTERVAL_SECONDS
+        self.due = self._clock.monotonic() + self.INTERVAL_SECONDS
         self._handle = asyncio.get_running_loop().call_later(self.INTERVAL_SECONDS, self._check)
 
     def _check(self) -> None:
-        late = max(0.0, self._clock.monotonic() - self._due)
+        late = max(0.0, self._clock.monotonic() - self.due)
         self.stalls.observe(late)
+        if late > NOTABLE_SECONDS:
+            self.delays.stall.append((self.due, self.due + late))
         self.worst_stall_seconds = max(late, self.worst_stall_seconds)
         self._schedule()
 
@@ -84,6 +88,10 @@ def node_samples(engine: Engine, monitor: Monitor, quota_bytes: int) -> Callable
             "etcd_server_apply_duration_seconds": {("v3", "Batch", "true"): monitor.apply_seconds},
             "etcd_disk_wal_fsync_duration_seconds": monitor.fsync_seconds,
             "etcd_disk_backend_commit_duration_seconds": monitor.fsync_seconds,
+            "etcd_disk_wal_write_duration_seconds": monitor.fsync_seconds,
+            "etcd_snap_fsync_duration_seconds": monitor.snapshot_fsync_seconds,
+            "etcd_snap_db_fsync_duration_seconds": monitor.received_fsync_seconds,
+            "etcd_snap_db_save_total_duration_seconds": monitor.received_seconds,
             "etcd_disk_wal_write_bytes_total": monitor.wal_bytes,
             "etcd_debugging_snap_save_total_duration_seconds": monitor.snapshot_seconds,
             "etcd_mvcc_db_total_size_in_bytes": store.size_bytes,

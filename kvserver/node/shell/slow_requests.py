@@ -1,0 +1,119 @@
+"""Counts slow requests, and logs them: what was asked, how long it took, and where the time went.
+
+The time is shared out among what held the member up meanwhile (``delays``). What is left is put down to the other
+members if the request needs them: their disks, the network, an election. Keys are logged, values and passwords never.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from heapq import nlargest
+from math import inf
+
+from kvserver.auth.changes import CHANGES
+from kvserver.errors import KvError
+from kvserver.metrics import Value
+from kvserver.mvcc.txn import Txn
+from kvserver.node.core.engine import Engine
+from kvserver.node.request_times import SlowRequest
+from kvserver.node.shell.delays import Span, shares, within
+from kvserver.node.shell.monitor import Monitor
+
+log = logging.getLogger(__name__)
+
+LINES_A_SECOND_MAX = 5
+"""One slow write of the disk makes thousands of requests slow, and their lines would make the next ones so."""
+
+KEY_BYTES_SHOWN_MAX = 200
+
+_WRITES = frozenset(
+    {"Put", "DeleteRange", "Txn", "Compact", "LeaseGrant", "LeaseRevoke", "Alarm", "Authenticate", *CHANGES}
+    | {"MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"}
+)
+_SCANS = frozenset(("Range", "ReadonlyTxn", "Compact", "Hash", "HashKV", "LeaseLeases"))
+_LOCAL = frozenset(("Status", "Check", "Hash", "HashKV", "Defragment", "LeaseLeases"))
+_WITH_PASSWORD = frozenset(("Authenticate", "UserAdd", "UserChangePassword"))
+
+
+class SlowRequests:
+    """The slow requests of one member.
+
+    Args:
+        engine: the member.
+        monitor: knows what held it up.
+    """
+
+    def __init__(self, engine: Engine, monitor: Monitor) -> None:
+        self._engine = engine
+        self._monitor = monitor
+        # A rate misses the first increase of a series that was not there before.
+        self._counts: Counter[tuple[str, ...]] = Counter(
+            {(name,): 0 for name in ("Range", "Put", "DeleteRange", "Txn")}
+        )
+        self._second_began = -inf
+        self._lines = 0
+        self._left_out = 0
+
+    def samples(self) -> Mapping[str, Value]:
+        """Return the metric; a source for ``metrics.Metrics``."""
+        return {"kvserver_slow_requests_total": self._counts}
+
+    def note(self, slow: SlowRequest) -> None:
+        """Count a request that was just answered, and log it unless this second has had its lines."""
+        self._counts[slow.method,] += 1
+        now = slow.started + slow.seconds
+        if now - self._second_began >= 1.0:
+            self._second_began, self._lines = now, 0
+        if self._lines >= LINES_A_SECOND_MAX:
+            self._left_out += 1
+            return
+        self._lines += 1
+        fields = {**_described(slow), "spent": self._spent(slow, now)}
+        if self._left_out:
+            fields["not-logged-before"], self._left_out = self._left_out, 0
+        log.warning("slow request: %s took %.3f s", slow.method, slow.seconds, extra=fields)
+
+    def _spent(self, slow: SlowRequest, now: float) -> dict[str, float]:
+        """Return the seconds of a request by cause, the largest first."""
+        delays, window = self._monitor.delays, (slow.started, now)
+        causes: dict[str, Iterable[Span]] = {"apply": delays.apply}  # first: it may go on while the disk works
+        if slow.method in _WRITES:
+            writes = within(
+                window, (*delays.disk, (now if delays.writing_since is None else delays.writing_since, now))
+            )
+            # A request waits for two at most: the one under way when it comes, and its own.
+            causes["disk"] = nlargest(2, writes, key=lambda span: span[1] - span[0])
+        if slow.method in _SCANS:
+            causes["scan"] = delays.scan
+        causes["stall"] = (*delays.stall, (self._monitor.due, now))
+        spent = shares(window, causes)
+        spent[self._cause_of_rest(slow)] = slow.seconds - sum(spent.values())
+        ordered = sorted(spent.items(), key=lambda item: -item[1])
+        return {cause: round(seconds, 3) for cause, seconds in ordered if seconds >= 0.001}
+
+    def _cause_of_rest(self, slow: SlowRequest) -> str:
+        is_local = self._engine.is_alone or slow.method in _LOCAL or getattr(slow.request, "serializable", False)
+        if slow.method in _WITH_PASSWORD:
+            return "password" if is_local else "password-or-members"
+        return "other" if is_local else "members"
+
+
+def _described(slow: SlowRequest) -> dict[str, object]:
+    """Return who asked for what, and the sizes; of a txn, the first key stands for all."""
+    fields: dict[str, object] = {"remote": slow.remote}
+    request, result = slow.request, slow.result
+    if isinstance(request, Txn):
+        fields["operations"] = request.length
+        request = next(iter(request.compares or request.success or request.failure), None)
+    for name in ("key", "range_end"):
+        if key := getattr(request, name, b""):
+            fields[name.replace("_", "-")] = key[:KEY_BYTES_SHOWN_MAX].decode("utf-8", "backslashreplace")
+    if slow.method not in _WITH_PASSWORD:  # the size would tell its length
+        fields["request-bytes"] = slow.request_bytes
+    if isinstance(result, KvError):
+        fields["error"] = result.message
+    else:
+        fields["response-bytes"] = len(result) if isinstance(result, bytes) else sum(map(len, result))
+    return fields
