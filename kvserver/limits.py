@@ -276,8 +276,15 @@ INLINE_WRITE_WEIGHT = 1 / 16
 WORK_SLICE_SECONDS = 0.001
 """Time that long work (compaction, large reads, hashes) takes of the loop before requests get their turn again."""
 
-JSON_SLICE_BYTES = 131_072
-"""Answers above this are written as JSON in slices of about this size, the loop turning in between: some 5 ms each."""
+JSON_SLICE_BYTES = 16_384
+"""A message above this is parsed and written as JSON in slices of this size: some 200 small keys with their values."""
+
+JSON_SLICE_SECONDS_MIN = 0.0002
+JSON_SLICE_SECONDS_MAX = 0.002
+"""Time that the slices of one message take of the loop before others get their turn: the more, the busier it is."""
+
+HTTP_WRITE_BYTES = 262_144
+"""Bytes of a large HTTP answer that are put together, encrypted and written at one go."""
 
 JSON_LIST_ITEMS_MAX = 10_000
 """Elements of one list in a JSON request: far above every list the protocol allows, and some 10 ms of work."""
@@ -402,6 +409,13 @@ PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
 
 SHUTDOWN_GRACE_SECONDS = 2.0
 """How long running calls may go on after a stop was asked for; streams never end by themselves."""
+
+SHUTDOWN_LINGER_SECONDS = 0.5
+"""How long a server that stops keeps a connection on which nothing is under way. A request may be on its way, or the
+last answer unread: closing would lose either, and the client could not know whether its write was made."""
+
+SHUTDOWN_POLL_SECONDS = 0.01
+"""How often a server that stops looks whether its clients have left."""
 
 GC_YOUNG_OBJECTS = 50_000
 """Container objects made before the collector looks at the young ones: a batch of requests makes thousands and frees

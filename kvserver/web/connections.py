@@ -27,7 +27,8 @@ from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
 from kvserver import limits
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.web.direct import DirectConnection, PlainHeads
-from kvserver.web.exchange import CLOSE, ParsedHeaders, Phase, TornadoExchange
+from kvserver.web.exchange import CLOSE, ParsedHeaders, Phase
+from kvserver.web.http1 import TornadoExchange
 from kvserver.web.site import Site
 
 log = logging.getLogger(__name__)
@@ -130,7 +131,6 @@ class HttpConnections:
         self._direct: set[DirectConnection] = set()
         self._served: set[_Served] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._stopping = False
         self._requests_ended = 0
 
     @property
@@ -156,23 +156,21 @@ class HttpConnections:
         self._direct.discard(connection)
         self._requests_ended += connection.requests
 
-    def _take_over(self, connection: DirectConnection, received: bytes, unsent: bytes) -> None:
+    def _take_over(self, connection: DirectConnection, received: bytes) -> None:
         """Go on with a connection on Tornado's machinery."""
         self._forget(connection)
         served = _Served(_Stream(connection.sock, received))
         self._served.add(served)
         served.task = asyncio.get_running_loop().create_task(
-            self._serve(served, connection.peer, connection.certificate_name, unsent)
+            self._serve(served, connection.peer, connection.certificate_name)
         )
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 
-    async def _serve(self, served: _Served, peer: str, certificate_name: str, unsent: bytes) -> None:
+    async def _serve(self, served: _Served, peer: str, certificate_name: str) -> None:
         stream = served.stream
         try:
-            if unsent:
-                await stream.write(unsent)
-            while not self._stopping:
+            while True:
                 connection = _Http1(stream, False, self._parameters, peer)
                 connection.heads = self._heads
                 exchange = TornadoExchange(self._site, connection, peer, certificate_name)
@@ -181,7 +179,11 @@ class HttpConnections:
                 if not await connection.read_response(exchange):
                     break
                 self._requests_ended += 1
-                if exchange.headers.connection == CLOSE:
+                if (
+                    exchange.closes
+                    or exchange.headers.connection == CLOSE
+                    or (exchange.is_stream and self._site.is_stopping)
+                ):
                     break
                 served.mark = stream.bytes_received
                 # A client that is as fast as we are would never let others have their turn.
@@ -217,43 +219,41 @@ class HttpConnections:
                 log.info("closing the HTTP connection of %s: its request did not become complete", exchange.peer)
                 served.stream.close()
 
+    def drain(self) -> None:
+        """End the endless calls; each answer from now on is the last of its connection, and says so."""
+        self._site.is_stopping = True
+        for served in list(self._served):
+            if served.exchange is not None and served.exchange.is_endless:
+                served.exchange.stop()
+
+    def close_idle(self) -> None:
+        """Close the connections on which no request is under way."""
+        for connection in [one for one in self._direct if not one.is_busy]:
+            connection.close()
+        for served in list(self._served):
+            exchange = served.exchange
+            if exchange is not None and exchange.phase is Phase.HEAD and served.stream.bytes_received == served.mark:
+                served.stream.close()
+
     def abort(self) -> None:
         """Drop all connections at once."""
-        self._stopping = True
         for connection in list(self._direct):
             connection.close()
         for served in list(self._served):
             served.stream.close()
 
-    async def close(self, grace_seconds: float) -> None:
-        """End all connections: those that answer a request have ``grace_seconds`` for it."""
-        self._stopping = True
+    async def close(self) -> None:
+        """End all connections; calls that are still open are told that the server stopped."""
+        self._site.is_stopping = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for connection in [one for one in self._direct if not one.is_busy]:
-            connection.close()
-        tasks = []
-        for served in list(self._served):
-            exchange = served.exchange
-            if exchange is None or exchange.phase is not Phase.ANSWER:
-                served.stream.close()
-            else:
-                exchange.stop_stream()
-            if served.task is not None:
-                tasks.append(served.task)
-        deadline = time.monotonic() + grace_seconds
-        while self._direct and time.monotonic() < deadline:
-            await asyncio.sleep(0.01)
-            for connection in [one for one in self._direct if not one.is_busy]:
-                connection.close()
-        for connection in list(self._direct):
-            connection.close()
-        if tasks:
-            await asyncio.wait(tasks, timeout=max(0.0, deadline - time.monotonic()))
-        for served in list(self._served):
-            served.stream.close()
-            if served.task is not None:
-                served.task.cancel()
-        if tasks:
-            await asyncio.gather(*tasks, return_exceptions=True)
+        for call in [*(one.call for one in self._direct), *(one.exchange for one in self._served)]:
+            if call is not None:
+                call.stop()
+        self.abort()
+        tasks = [served.task for served in self._served if served.task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._served.clear()

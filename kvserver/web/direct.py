@@ -1,4 +1,4 @@
-"""HTTP/1.1 connections as long as they are plain: a whole request in one read, a whole answer in one write.
+"""HTTP/1.1 connections as long as they are plain: a whole request in one read, an answer of known length.
 
 That is what clients of the JSON gateway send nearly always, and Tornado's machinery for the general case costs more
 than all the rest of such a request. So a connection begins here, on the bare socket. A request is *plain* if it is
@@ -17,12 +17,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 
 from tornado.httputil import HTTPInputError, RequestStartLine, parse_request_start_line
 
 from kvserver import limits
-from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, Phase, Target
+from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, Phase, Target, take_write
 from kvserver.web.site import Site
 
 log = logging.getLogger(__name__)
@@ -96,7 +97,7 @@ class DirectConnection(Exchange):
         sock: connected and non-blocking.
         peer: the client's address.
         certificate_name: the user that the client's certificate names; empty where certificates name none.
-        hand_over: takes the socket, what was read from it and not used, and what is still to be written.
+        hand_over: takes the socket, and what was read from it and not used.
         on_close: called when the connection ended here.
     """
 
@@ -108,7 +109,7 @@ class DirectConnection(Exchange):
         peer: str,
         certificate_name: str,
         *,
-        hand_over: Callable[[DirectConnection, bytes, bytes], None],
+        hand_over: Callable[[DirectConnection, bytes], None],
         on_close: Callable[[DirectConnection], None],
     ) -> None:
         super().__init__(site, peer, certificate_name)
@@ -119,6 +120,8 @@ class DirectConnection(Exchange):
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
         self._kept = b""
+        self._unsent: deque[bytes] | None = None  # while an answer takes several writes
+        self._refused = b""  # what the socket did not take; TLS wants the very same again
         self._open = True
         self._reading = False
         self._ended = False
@@ -140,6 +143,7 @@ class DirectConnection(Exchange):
         self._open = False
         self._answered = True
         self._read_no_more()
+        self._write_no_more()
         self.sock.close()
         if self.call is not None:
             self.call.closed()
@@ -204,19 +208,33 @@ class DirectConnection(Exchange):
             log.exception("answering %s %s failed", head.start_line.method, head.start_line.path)
             self.send_text(500, "Internal Server Error")
 
-    def _leave(self, data: bytes, unsent: bytes = b"") -> None:
+    def _leave(self, data: bytes) -> None:
         """Hand the connection over to Tornado."""
         self._open = False
         self._answered = True
         self._read_no_more()
-        self._hand_over(self, data, unsent)
+        self._hand_over(self, data)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
+    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+        head = self._http1_head(status, headers, size)
+        if size <= limits.HTTP_WRITE_BYTES:
+            self._write(head + b"".join(body))
+        else:
+            self._write_later((head, *body))
+
+    def _write_later(self, pieces: Sequence[bytes]) -> None:
+        """Write the rest of an answer as the socket takes it, one write in a pass of the loop."""
+        unsent = self._unsent = deque(pieces)
+        self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._refused or take_write(unsent)))
+
+    def _write_no_more(self) -> None:
+        if self._unsent is not None:
+            self._unsent = None
+            self._loop.remove_writer(self.sock.fileno())
+
     def _write(self, data: bytes) -> None:
-        self.phase = Phase.HEAD
-        self.call = None
-        kept, self._kept = self._kept, b""
         try:
             sent = self.sock.send(data)
         except (BlockingIOError, InterruptedError):
@@ -225,9 +243,16 @@ class DirectConnection(Exchange):
             log.debug("the HTTP connection of %s failed: %s", self.peer, error)
             self.close()
             return
-        if sent < len(data):
-            self._leave(kept, data[sent:])
-        elif self._ended:
+        if sent < len(data) or self._unsent is not None:
+            self._refused = data[sent:]
+            if self._unsent is None:
+                self._write_later(())
+            if self._refused or self._unsent:
+                return
+            self._write_no_more()
+        self.phase = Phase.HEAD
+        kept, self._kept = self._kept, b""
+        if self._ended or self.closes:
             self.close()
         elif kept:
             # In its turn, not at once: a client that pipelines must not keep the loop.

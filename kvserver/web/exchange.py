@@ -1,47 +1,41 @@
 """One HTTP request and its answer, lean: the answer is composed as bytes.
 
-A :class:`TornadoExchange` is Tornado's message delegate for one request. It finds out where the request goes (a page,
-an RPC, nowhere), gathers the body or passes it on, and writes the answer once. What a request's head says (target,
-call metadata, origin) is worked out once per distinct head and remembered beside Tornado's parsed headers, since a
-client's heads differ in Content-Length at most.
+An :class:`Exchange` is what pages and RPCs answer to. A :class:`StreamingExchange` gets its request in pieces:
+it finds out where the request goes (a page, an RPC, nowhere), and gathers the body or passes it on. What a request's
+head says (target, call metadata, origin) is worked out once per distinct head and remembered beside Tornado's parsed
+headers, since a client's heads differ in Content-Length at most.
 
 ``phase`` goes HEAD -> BODY -> ANSWER; an answer may come early, in BODY, and closes the connection then. After the
 answer, or when the client went away, nothing more is written.
 
-Not here: sockets and deadlines (``connections``), JSON and RPCs (``gateway``), the pages (``pages``).
+Not here: reading and writing (``direct``, ``http1``, ``http2``), JSON and RPCs (``gateway``), the pages (``pages``).
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import time
-from collections.abc import Callable, Generator
+from collections import deque
+from collections.abc import Callable, Sequence
 from email.utils import formatdate
 from enum import Enum
 from http.client import responses as REASONS  # noqa: N812 - a constant table
 from typing import Protocol
 
-from tornado.http1connection import HTTP1Connection
 from tornado.httputil import (
     HTTPHeaders,
-    HTTPMessageDelegate,
     RequestStartLine,
-    ResponseStartLine,
 )
-from tornado.iostream import StreamClosedError
 
 from kvserver import limits
 
-log = logging.getLogger(__name__)
-
-__all__ = ["CLOSE", "REASONS", "Exchange", "ParsedHeaders", "Phase", "Target", "TornadoExchange"]
+__all__ = ["CLOSE", "REASONS", "Exchange", "ParsedHeaders", "Phase", "StreamingExchange", "Target"]
 
 JSON_TYPE = b"Content-Type: application/json\r\n"
 TEXT_TYPE = b"Content-Type: text/plain; charset=utf-8\r\n"
 FAILURE_TYPE = TEXT_TYPE + b"X-Content-Type-Options: nosniff\r\n"
 CLOSE = b"Connection: close\r\n"
 GRPC_METADATA = b"Grpc-Metadata-Content-Type: application/grpc\r\n"
+MESSAGE_TYPE = JSON_TYPE + GRPC_METADATA
 
 
 class Phase(Enum):
@@ -59,9 +53,23 @@ class PendingCall(Protocol):
         """Learn that the client went away before the answer."""
         ...
 
+    def stop(self) -> None:
+        """End the call, because the server stops."""
+        ...
+
 
 class BodyReader(Protocol):
     """A streaming call, which reads the request's body piece by piece."""
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the call lasts as long as its client likes."""
+        ...
+
+    @property
+    def held_bytes(self) -> int:
+        """How much of an unfinished message it keeps."""
+        ...
 
     def receive(self, data: bytes) -> None:
         """Take a piece of the body."""
@@ -89,7 +97,7 @@ class Target(Protocol):
 
     is_stream: bool
 
-    def open_stream(self, exchange: TornadoExchange) -> BodyReader:
+    def open_stream(self, exchange: StreamingExchange) -> BodyReader:
         """Begin a streaming call."""
         ...
 
@@ -137,9 +145,11 @@ class Router(Protocol):
 
     Attributes:
         body_bytes_max: largest body that is kept; of a larger one only the size counts.
+        is_stopping: the server stops, and answers in HTTP/1.1 tell their clients to leave.
     """
 
     body_bytes_max: int
+    is_stopping: bool
 
     def target_of(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
         """Return where the request goes."""
@@ -169,7 +179,17 @@ class _Date:
         return self._line
 
 
-_date = _Date()
+date_line = _Date().line
+
+
+def take_write(pieces: deque[bytes]) -> bytes:
+    """Remove as many of the first pieces as make one write, and return them joined."""
+    taken = []
+    size = 0
+    while pieces and size < limits.HTTP_WRITE_BYTES:
+        taken.append(pieces.popleft())
+        size += len(taken[-1])
+    return b"".join(taken)
 
 
 class Exchange:
@@ -182,10 +202,12 @@ class Exchange:
         certificate_name: the user that the client's certificate names; empty where certificates name none.
         phase: what is being waited for.
         call: the unary call that was begun for it.
+        closes: whether the answer said that the connection ends with it.
     """
 
     start_line: RequestStartLine
     headers: ParsedHeaders
+    closes = False
 
     def __init__(self, site: Router, peer: str, certificate_name: str = "") -> None:
         self._site = site
@@ -195,13 +217,13 @@ class Exchange:
         self.call: PendingCall | None = None
         self.phase = Phase.HEAD
 
-    def _write(self, data: bytes) -> None:
-        """Write a whole answer, and be ready for the next request."""
+    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+        """Write a whole answer, with its body in pieces and a Content-Length of ``size``."""
         raise NotImplementedError
 
     def send_message(self, body: bytes) -> None:
         """Answer with an RPC's message."""
-        self._send(200, JSON_TYPE + GRPC_METADATA, body)
+        self._send(200, MESSAGE_TYPE, body)
 
     def send_json(self, status: int, body: bytes) -> None:
         """Answer with JSON."""
@@ -215,166 +237,116 @@ class Exchange:
         """Answer with header lines of one's own."""
         self._send(status, headers, body)
 
+    def send_large_message(self, pieces: list[bytes]) -> None:
+        """Answer with an RPC's message that is not copied to one piece."""
+        if not self._answered:
+            self._answered = True
+            self.call = None
+            self._answer(200, MESSAGE_TYPE, pieces, sum(map(len, pieces)))
+
     def _send(self, status: int, headers: bytes, body: bytes) -> None:
-        if self._answered:
-            return
-        self._answered = True
+        if not self._answered:
+            self._answered = True
+            self.call = None
+            self._answer(status, headers, (body if self.start_line.method != "HEAD" else b"",), len(body))
+
+    def _http1_head(self, status: int, headers: bytes, size: int) -> bytes:
+        """Return the head of an answer in HTTP/1.1."""
         parsed = self.headers
-        head = b"HTTP/1.1 %d %b\r\n%b%b%bContent-Length: %d\r\n%b\r\n" % (
+        # An answer before the end of the request closes the connection: the rest of the body is not worth reading.
+        connection = CLOSE if self.phase is Phase.BODY or self._site.is_stopping else parsed.connection
+        self.closes = connection is CLOSE
+        return b"HTTP/1.1 %d %b\r\n%b%b%bContent-Length: %d\r\n%b\r\n" % (
             status,
             REASONS.get(status, "Client Closed Request").encode(),
             parsed.cors,
             headers,
-            _date.line(),
-            len(body),
-            # An answer before the end of the request closes the connection: the rest of the body is not worth reading.
-            CLOSE if self.phase is Phase.BODY else parsed.connection,
+            date_line(),
+            size,
+            connection,
         )
-        self._write(head + body if self.start_line.method != "HEAD" else head)
-
-    def send_slices(self, slices: Generator[None, None, bytes]) -> None:
-        """Answer with a large message whose JSON is made in slices, the loop turning in between."""
-        loop = asyncio.get_running_loop()
-
-        def step() -> None:
-            if self._answered:
-                slices.close()
-                return
-            try:
-                next(slices)
-            except StopIteration as stop:
-                self.send_message(stop.value)
-            except Exception:
-                log.exception("an answer cannot be written as JSON")
-                self.send_text(500, "Internal Server Error: the call was made, but its answer cannot be written")
-            else:
-                loop.call_soon(step)
-
-        step()
 
 
-class TornadoExchange(Exchange, HTTPMessageDelegate):
-    """A request that Tornado reads: the delegate of its messages."""
+class StreamingExchange(Exchange):
+    """An exchange whose request comes in pieces, and whose answer may be a stream."""
 
     _target: Target
-
-    def __init__(self, site: Router, connection: HTTP1Connection, peer: str, certificate_name: str = "") -> None:
-        super().__init__(site, peer, certificate_name)
-        self._connection = connection
-        self._body: list[bytes] = []
-        self._body_bytes = 0
-        self._stream: BodyReader | None = None
+    _body: list[bytes]
+    _body_bytes = 0
+    _stream: BodyReader | None = None
 
     @property
     def is_stream(self) -> bool:
         """Whether the request belongs to a streaming call, which may rest as long as it likes."""
         return self._stream is not None
 
-    # -- Tornado's calls ----------------------------------------------------------------------------------------------
+    @property
+    def is_endless(self) -> bool:
+        """Whether the request lasts as long as its client likes, as a watch does."""
+        return self._stream is not None and self._stream.is_endless
 
-    def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
+    @property
+    def held_bytes(self) -> int:
+        """How much of the unfinished request is kept."""
+        if self._stream is not None:
+            return self._stream.held_bytes
+        return self._body_bytes if self._body else 0
+
+    def begin(self, start_line: RequestStartLine, headers: ParsedHeaders) -> None:
         """Take the head."""
-        assert isinstance(start_line, RequestStartLine)
-        assert isinstance(headers, ParsedHeaders)
         self.start_line = start_line
         self.headers = headers
         self.phase = Phase.BODY
-        self._connection.set_close_callback(self.on_connection_close)
-        target = self._site.target_of(start_line, headers)
+        self._body = []
+        target = headers.target or self._site.target_of(start_line, headers)
         if self.certificate_name:
             target = self._site.target_with_certificate(start_line, target)
         self._target = target
         if target.is_stream:
             self._stream = target.open_stream(self)
-            self._connection.set_max_body_size(1 << 62)  # of the whole stream; each message has its limit
-            return
-        length = headers.get("Content-Length") or ""
-        if length.isdecimal() and len(length) < 20 and int(length) > limits.HTTP_DRAIN_BYTES_MAX:
-            self._site.refuse_body(self, int(length))
 
-    def data_received(self, chunk: bytes) -> None:
+    def on_body(self, data: bytes, is_last: bool) -> None:
         """Take a piece of the body."""
+        if is_last:
+            self.phase = Phase.ANSWER
         if self._stream is not None:
-            self._stream.receive(chunk)
+            self._stream.receive(data)
+            if is_last:
+                self._stream.receive_end()
             return
-        self._body_bytes += len(chunk)
-        if self._body_bytes <= self._site.body_bytes_max:
-            self._body.append(chunk)
-        else:
-            self._body.clear()
-
-    def finish(self) -> None:
-        """The body is complete."""
-        self.phase = Phase.ANSWER
-        if self._stream is not None:
-            self._stream.receive_end()
-            return
+        self._body_bytes += len(data)
         if self._body_bytes > self._site.body_bytes_max:
-            self._site.refuse_body(self, self._body_bytes)
+            self._body.clear()
+            if is_last or self._body_bytes > limits.HTTP_DRAIN_BYTES_MAX:
+                self._site.refuse_body(self, self._body_bytes)
             return
-        body = self._body
-        self._target.run(self, body[0] if len(body) == 1 else b"".join(body))
+        if data:
+            self._body.append(data)
+        if is_last:
+            self._target.run(self, b"".join(self._body))
 
-    def on_connection_close(self) -> None:
-        """The client went away."""
+    def on_closed(self) -> None:
+        """Learn that the client went away."""
         self._answered = True
         if self._stream is not None:
             self._stream.connection_closed()
         if self.call is not None:
             self.call.closed()
 
-    def stop_stream(self) -> None:
-        """End the streaming call, because the server stops."""
-        if self._stream is not None:
-            self._stream.stop()
+    def stop(self) -> None:
+        """End the call, because the server stops."""
+        call = self._stream or self.call
+        if call is not None:
+            call.stop()
 
-    # -- answers ------------------------------------------------------------------------------------------------------
-
-    def _write(self, data: bytes) -> None:
-        self._forget_write(self._connection.write(data))
-        self._connection.finish()
-
-    def start_stream(self, status: int, *, with_metadata: bool) -> None:
+    def start_stream(self, status: int, headers: bytes) -> None:
         """Write the head of a streamed answer."""
-        if self._answered:
-            return
-        headers = HTTPHeaders()
-        lines = self.headers.cors + JSON_TYPE + (GRPC_METADATA if with_metadata else b"") + _date.line()
-        for line in lines.decode("latin1").splitlines():
-            name, _, value = line.partition(": ")
-            headers.add(name, value)
-        if self.start_line.version == "HTTP/1.0":
-            headers.add("Connection", "close")
-        self._forget_write(
-            self._connection.write_headers(ResponseStartLine("HTTP/1.1", status, REASONS[status]), headers)
-        )
+        raise NotImplementedError
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
-        """Write a piece of a streamed answer; ``written`` is called when the socket took it."""
-        if self._answered:
-            return
-        future = self._connection.write(data)
-
-        def done(finished: asyncio.Future[None]) -> None:
-            if finished.cancelled() or finished.exception() is not None:
-                return
-            written()
-
-        future.add_done_callback(done)
+        """Write a piece of a streamed answer; ``written`` is called later, when the socket took it."""
+        raise NotImplementedError
 
     def end_stream(self, data: bytes) -> None:
         """Write the last piece of a streamed answer and end it."""
-        if self._answered:
-            return
-        self._answered = True
-        if data:
-            self._forget_write(self._connection.write(data))
-        self._connection.finish()
-
-    @staticmethod
-    def _forget_write(future: asyncio.Future[None]) -> None:
-        """A write whose failure the close callback tells of anyway."""
-        if future.done() and not future.cancelled():
-            error = future.exception()
-            if error is not None and not isinstance(error, StreamClosedError):
-                log.info("writing an answer failed: %s", error)
+        raise NotImplementedError

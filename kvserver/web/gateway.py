@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import cast
 
@@ -23,9 +24,10 @@ from tornado.httputil import HTTPHeaders
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, StoppedError
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
-from kvserver.web.exchange import REASONS, Exchange, TornadoExchange
+from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
 from kvserver.web.gojson import JsonError, Splitter
 from kvserver.web.jsonpb import codec_of, quote
+from kvserver.web.slices import Conversion, Slices, json_slices
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import StreamHandler, StreamMethod, UnaryMethod
 
@@ -190,6 +192,12 @@ def stream_error_body(code: int, message: str) -> bytes:
     )
 
 
+def _unwritable(rpc: Rpc, error: Exception) -> KvError:
+    """Log that an answer cannot be written as JSON; return what its client is told."""
+    log.error("an answer of %s cannot be written as JSON", rpc.path.decode(), exc_info=error)
+    return KvError(f"the call was made, but its answer cannot be written as JSON: {error}", Code.INTERNAL)
+
+
 _LIMITS = WireLimits()
 """What RPC handlers read their high-water mark from."""
 
@@ -200,12 +208,13 @@ class UnaryCall:
     Hot: one object a request (benchmark ``gateway``).
     """
 
-    __slots__ = ("_exchange", "_open", "_rpc", "_timer")
+    __slots__ = ("_conversion", "_exchange", "_open", "_rpc", "_timer")
 
     def __init__(self, exchange: Exchange, rpc: Rpc) -> None:
         self._exchange = exchange
         self._rpc = rpc
         self._open = True
+        self._conversion: Conversion | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -241,23 +250,29 @@ class UnaryCall:
 
     def respond(self, stream_id: int, message: bytes) -> None:
         """Answer with a serialized message; nothing if the caller is gone."""
-        if not self._take():
-            return
         if len(message) > limits.JSON_SLICE_BYTES:
-            self._exchange.send_slices(self._rpc.response.slices(message))
-            return
-        try:
-            answer = self._rpc.response.to_json(message)
-        except Exception as error:
-            log.exception("an answer of %s cannot be written as JSON", self._rpc.path.decode())
-            body = error_body(Code.INTERNAL, f"the call was made, but its answer cannot be written as JSON: {error}")
-            self._exchange.send_json(500, body)
-            return
-        self._exchange.send_message(answer)
+            self.respond_in_parts(stream_id, [message])
+        elif self._take():
+            try:
+                answer = self._rpc.response.to_json(message)
+            except Exception as error:
+                self._converted(error)
+            else:
+                self._exchange.send_message(answer)
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
         """Answer with a large serialized message; nothing if the caller is gone."""
-        self.respond(stream_id, b"".join(parts))
+        if self._take():
+            self._conversion = Conversion(json_slices(self._rpc.response, parts), self._converted)
+            self._conversion.run()
+
+    def _converted(self, result: list[bytes] | Exception) -> None:
+        self._conversion = None
+        if isinstance(result, Exception):
+            error = _unwritable(self._rpc, result)
+            self._exchange.send_json(500, error_body(error.code, error.message))
+        else:
+            self._exchange.send_large_message(result)
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
         """Answer with an error; nothing if the caller is gone."""
@@ -274,6 +289,13 @@ class UnaryCall:
     def closed(self) -> None:
         """The client went away."""
         self._take()
+        if self._conversion is not None:
+            self._conversion.cancel()
+            self._conversion = None
+
+    def stop(self) -> None:
+        """End the call, because the server stops."""
+        self.fail(1, StoppedError.code, StoppedError.message)
 
 
 class StreamCall:
@@ -283,15 +305,17 @@ class StreamCall:
         limits: bounds, of which handlers mind the high-water mark.
         buffered_bytes: bytes of answers that the client has not taken yet.
         closed: whether the stream ended, from either side.
+        is_endless: whether it lasts as long as its client likes.
     """
 
-    def __init__(self, exchange: TornadoExchange, rpc: Rpc, head: CallHead, message_bytes_max: int) -> None:
+    def __init__(self, exchange: StreamingExchange, rpc: Rpc, head: CallHead, message_bytes_max: int) -> None:
         self.stream_id = 1
         self.head = head
         self.conn = self
         self.limits = _LIMITS
         self.closed = False
         self.buffered_bytes = 0
+        self.is_endless = isinstance(rpc.handler, StreamMethod) and rpc.handler.endless
         self._exchange = exchange
         self._rpc = rpc
         self._bytes_max = message_bytes_max
@@ -300,8 +324,9 @@ class StreamCall:
         self._handler: StreamHandler | None = None
         self._started = False
         self._half_closed = False
-        self._queue: list[bytes] = []
-        self._queued_bytes = 0
+        self._unconverted: deque[Sequence[bytes]] = deque()  # a large message, and all that came behind it
+        self._conversion: Conversion | None = None
+        self._queue: deque[bytes] = deque()
         self._writing_bytes = 0
         self._was_high = False
         self._end: bytes | None = None
@@ -313,6 +338,11 @@ class StreamCall:
     def peer(self) -> str:
         """The client's address."""
         return self._exchange.peer
+
+    @property
+    def held_bytes(self) -> int:
+        """How much of an unfinished message is kept."""
+        return self._splitter.pending_bytes
 
     # -- the client's side --------------------------------------------------------------------------------------------
 
@@ -380,9 +410,13 @@ class StreamCall:
     def connection_closed(self) -> None:
         """The client went away."""
         self._stop_timer()
+        if self._conversion is not None:
+            self._conversion.cancel()
+            self._conversion = None
+        self._unconverted.clear()
+        self._queue.clear()
         if not self.closed:
             self.closed = True
-            self._queue.clear()
             if self._handler is not None:
                 self._handler.on_closed()
 
@@ -392,10 +426,15 @@ class StreamCall:
         """Send one serialized message."""
         if self.closed:
             return
-        if self._rpc.answers_stream:
-            self._write(b'{"result":' + self._rpc.response.to_json(message) + b"}\n")
-        else:
+        if not self._rpc.answers_stream:
             self._unary_answer = message
+        elif self._unconverted or len(message) > limits.JSON_SLICE_BYTES:
+            self.send_in_parts(message)
+        else:
+            line = b'{"result":' + self._rpc.response.to_json(message) + b"}\n"
+            self._queue.append(line)
+            self._count(len(line))
+            self._pump()
 
     def send_alike(self, start: bytes, middles: list[bytes], end: bytes) -> None:
         """Send a message for each of ``middles``: ``start``, the middle, ``end``."""
@@ -404,7 +443,13 @@ class StreamCall:
 
     def send_in_parts(self, *parts: bytes) -> None:
         """Send one large serialized message."""
-        self.send(b"".join(parts))
+        if not self._rpc.answers_stream:
+            self.send(b"".join(parts))
+        elif not self.closed:
+            self._unconverted.append(parts)
+            self._count(sum(map(len, parts)))
+            if self._conversion is None:
+                self._convert_next()
 
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the stream."""
@@ -421,9 +466,9 @@ class StreamCall:
             return
         if code:
             self._end = stream_error_body(code, message)
-            if not self._started:
+            if not self._started and not self._unconverted:
                 self._started = True
-                self._exchange.start_stream(HTTP_STATUS.get(code, 500), with_metadata=False)
+                self._exchange.start_stream(HTTP_STATUS.get(code, 500), JSON_TYPE)
         else:
             self._end = b""
         self._pump()
@@ -447,12 +492,38 @@ class StreamCall:
             self._timer.cancel()
             self._timer = None
 
-    def _write(self, line: bytes) -> None:
-        self._queue.append(line)
-        self._queued_bytes += len(line)
-        self.buffered_bytes = self._queued_bytes + self._writing_bytes
+    def _count(self, size: int) -> None:
+        self.buffered_bytes += size
         if self.buffered_bytes > _LIMITS.high_water_bytes:
             self._was_high = True
+
+    def _convert_next(self) -> None:
+        self._conversion = Conversion(self._lines(), self._converted)
+        self._conversion.run_soon()
+
+    def _lines(self) -> Slices:
+        """Write the first message that waits, and more while they are small: one at a time might never catch up."""
+        pieces: list[bytes] = []
+        size = 0
+        while self._unconverted and size < limits.HTTP_WRITE_BYTES:
+            pieces += (b'{"result":', *(yield from json_slices(self._rpc.response, self._unconverted[0])), b"}\n")
+            size += sum(map(len, self._unconverted.popleft()))
+        self._count(sum(map(len, pieces)) - size)
+        return pieces
+
+    def _converted(self, result: list[bytes] | Exception) -> None:
+        self._conversion = None
+        if isinstance(result, Exception):
+            error = _unwritable(self._rpc, result)
+            self._unconverted.clear()
+            if not self.closed:
+                self._give_up(error)
+                return
+            self._end = stream_error_body(error.code, error.message)
+        else:
+            self._queue += result
+        if self._unconverted:
+            self._convert_next()
         self._pump()
 
     def _pump(self) -> None:
@@ -460,23 +531,18 @@ class StreamCall:
             return
         if not self._started:
             self._started = True
-            self._exchange.start_stream(200, with_metadata=bool(self._queue))
-        if self._end is not None:
-            self._queue.append(self._end)
-            data = b"".join(self._queue)
-            self._queue.clear()
-            self._end = None
-            self._exchange.end_stream(data)
-        elif self._queue:
-            data = b"".join(self._queue)
-            self._queue.clear()
-            self._queued_bytes = 0
-            self._writing_bytes = self.buffered_bytes = len(data)
+            self._exchange.start_stream(200, MESSAGE_TYPE if self.buffered_bytes else JSON_TYPE)
+        data = take_write(self._queue)
+        if self._end is not None and not self._queue and not self._unconverted:
+            end, self._end = self._end, None
+            self._exchange.end_stream(data + end)
+        elif data:
+            self._writing_bytes = len(data)
             self._exchange.write_chunk(data, self._written)
 
     def _written(self) -> None:
+        self.buffered_bytes -= self._writing_bytes
         self._writing_bytes = 0
-        self.buffered_bytes = self._queued_bytes
         if self._queue or self._end is not None:
             self._pump()
         if self._was_high and not self.closed and self.buffered_bytes <= _LIMITS.low_water_bytes:

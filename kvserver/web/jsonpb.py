@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from binascii import a2b_base64, b2a_base64
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from functools import lru_cache
 from json import JSONDecoder
@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver import limits
+from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import ResponseHeader
 from kvserver.web.gojson import JsonError, Splitter, first_value, quote_char
 
@@ -79,7 +80,25 @@ def _list_emitter(emit: Emit) -> Emit:
     return lambda values: b"[" + b",".join(map(emit, values)) + b"]"
 
 
+def _emit_key_value(kv: Any) -> bytes:
+    """Write a stored key in one step. Hot: large answers are little else."""
+    key, created, modified, version = kv.key, kv.create_revision, kv.mod_revision, kv.version
+    if not (key and created and modified and version):
+        return codec_of(KeyValue.DESCRIPTOR).emit(kv)
+    value, lease = kv.value, kv.lease
+    return b'{"key":"%b","create_revision":"%d","mod_revision":"%d","version":"%d"%b%b}' % (
+        b2a_base64(key, newline=False),
+        created,
+        modified,
+        version,
+        b',"value":"%b"' % b2a_base64(value, newline=False) if value else b"",
+        b',"lease":"%d"' % lease if lease else b"",
+    )
+
+
 def _field_emitter(field: FieldDescriptor) -> Emit:
+    if field.message_type is KeyValue.DESCRIPTOR:
+        return _emit_key_value
     if field.message_type is not None:
         return codec_of(field.message_type).emit
     if field.enum_type is not None:
@@ -301,28 +320,27 @@ class Codec:
     The tables are filled at the first use, since message types may contain themselves (txns do).
     """
 
-    __slots__ = ("_descriptor", "_emitters", "_has_header", "_nested", "_numbers", "_readers", "message_class")
+    __slots__ = ("_emitters", "_has_header", "_numbers", "_readers", "_value_emitters", "descriptor", "message_class")
 
     def __init__(self, descriptor: Descriptor) -> None:
-        self._descriptor = descriptor
+        self.descriptor = descriptor
         self.message_class: type[Message] = GetMessageClass(descriptor)
         self._emitters: tuple[tuple[str, bytes, Emit, bool], ...] | None = None
         self._readers: dict[str, tuple[str, Read]] = {}
         self._numbers: dict[str, int] = {}
-        self._nested: dict[str, Codec] = {}
+        self._value_emitters: dict[str, Emit] = {}
         first = descriptor.fields_by_number.get(1)
         self._has_header = first is not None and first.name == "header"
 
     def _compile(self) -> tuple[tuple[str, bytes, Emit, bool], ...]:
         emitters = []
-        for field in self._descriptor.fields:
+        for field in self.descriptor.fields:
             emit, read = _field_emitter(field), _field_reader(field)
+            self._value_emitters[field.name] = emit
             if field.is_repeated:
                 emit, read = _list_emitter(emit), _list_reader(read)
             emitters.append((field.name, b'"' + field.name.encode() + b'":', emit, field.has_presence))
             self._readers[field.name] = self._readers[field.json_name] = (field.name, read)
-            if field.message_type is not None:
-                self._nested[field.name] = codec_of(field.message_type)
             if field.containing_oneof is not None:
                 self._numbers[field.name] = field.number
         self._emitters = tuple(emitters)
@@ -380,34 +398,13 @@ class Codec:
             return b'{"header":' + header + b"," + b",".join(rest) + b"}"
         return self.emit(self.message_class.FromString(message))
 
-    def slices(self, message: bytes) -> Generator[None, None, bytes]:
-        """Write a large serialized message as JSON, pausing after every piece of work of a few milliseconds."""
-        budget = _Budget()
-        answer = yield from self._emit_slices(self.message_class.FromString(message), budget)
-        return answer
-
-    def _emit_slices(self, message: Any, budget: _Budget) -> Generator[None, None, bytes]:
-        parts = []
-        for name, prefix, emit, has_presence in self._emitters or self._compile():
-            nested = self._nested.get(name)
-            value = getattr(message, name)
-            if nested is None or (has_presence and not message.HasField(name)):
-                if message.HasField(name) if has_presence else value:
-                    parts.append(prefix + emit(value))
-            elif has_presence:
-                parts.append(prefix + (yield from nested._emit_slices(value, budget)))
-            elif value:
-                items = []
-                for item in value:
-                    size = item.ByteSize()
-                    if size > limits.JSON_SLICE_BYTES:
-                        items.append((yield from nested._emit_slices(item, budget)))
-                    else:
-                        items.append(nested.emit(item))
-                    if budget.spend(size + _ITEM_COST_BYTES):
-                        yield
-                parts.append(prefix + b"[" + b",".join(items) + b"]")
-        return b"{" + b",".join(parts) + b"}"
+    def values(self, message: bytes) -> Iterator[tuple[str, bytes]]:
+        """Return name and JSON of each field that a serialized message has; of a list, what is between its brackets."""
+        if self._emitters is None:
+            self._compile()
+        for field, value in self.message_class.FromString(message).ListFields():
+            emit = self._value_emitters[field.name]
+            yield field.name, b",".join(map(emit, value)) if field.is_repeated else emit(value)
 
     def from_json(self, body: bytes) -> bytes:
         """Read the first JSON value of a body as a serialized message; an empty body is an empty message.
@@ -436,24 +433,6 @@ class Codec:
 def _header_json(header: bytes) -> bytes:
     """Write a response header; reads repeat the last one."""
     return codec_of(ResponseHeader.DESCRIPTOR).emit(ResponseHeader.FromString(header))
-
-
-_ITEM_COST_BYTES = 128
-"""What an item costs beyond its bytes, in bytes."""
-
-
-class _Budget:
-    """Counts work until it is time to pause."""
-
-    def __init__(self) -> None:
-        self._left = limits.JSON_SLICE_BYTES
-
-    def spend(self, cost: int) -> bool:
-        self._left -= cost
-        if self._left > 0:
-            return False
-        self._left = limits.JSON_SLICE_BYTES
-        return True
 
 
 _CODECS: dict[str, Codec] = {}

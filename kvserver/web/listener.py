@@ -70,8 +70,8 @@ class Listener:
     Args:
         flag: the flag the URLs come from, for messages.
         urls: where to listen.
-        grpc: takes gRPC connections; None: there is no gRPC here.
-        http: takes HTTP connections; None: there is no HTTP here.
+        grpc: takes HTTP/2 connections, whatever they carry; None: there is no gRPC here.
+        http: takes HTTP/1.1 connections; None: there is no HTTP here.
         credentials: for the encrypted ones among the URLs; both kinds may stand side by side, on one port too.
         open_connections: how many connections were handed over and are still open.
         connections_max: accept no more than this many.
@@ -106,6 +106,7 @@ class Listener:
         self._waiting: set[_Waiting] = set()
         self._paused: dict[socket.socket, asyncio.TimerHandle] = {}
         self._sweeper: asyncio.TimerHandle | None = None
+        self._is_started = False
         self._log_second = 0
         self._logged = 0
         self.urls: tuple[str, ...] = ()
@@ -141,13 +142,25 @@ class Listener:
             raise
         self.urls = tuple(urls)
 
+    @property
+    def pending_count(self) -> int:
+        """Connections that were accepted, and neither handed over nor closed yet."""
+        return len(self._waiting) + len(self._dismissed) + len(self._handshakes or ())
+
     def start(self) -> None:
         """Begin to accept."""
+        self._is_started = True
         for sock in self._sockets:
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
-    def close(self) -> None:
-        """Stop listening, and close the connections that have not shown their protocol."""
+    def drain(self) -> None:
+        """Stop listening; clients that are connected already, accepted or not, are still handed over."""
+        for sock in self._sockets:
+            if self._is_started and sock not in self._paused:
+                self._accept(sock, _BACKLOG)
+        self._stop_listening()
+
+    def _stop_listening(self) -> None:
         for sock in self._sockets:
             self._loop.remove_reader(sock.fileno())
             sock.close()
@@ -157,6 +170,10 @@ class Listener:
         self._secure.clear()
         self._plain.clear()
         self._paused.clear()
+
+    def close(self) -> None:
+        """Stop listening, and close the connections that have not shown their protocol."""
+        self._stop_listening()
         if self._handshakes is not None:
             self._handshakes.close()
         for task in self._dismissed:
@@ -236,11 +253,10 @@ class Listener:
 
     # -- accepting ----------------------------------------------------------------------------------------------------
 
-    def _accept(self, listening: socket.socket) -> None:
+    def _accept(self, listening: socket.socket, count_max: int = 0) -> None:
         handshakes = self._handshakes if listening in self._secure else None
-        for _ in range(limits.ACCEPT_BATCH if handshakes is None else limits.ACCEPT_BATCH_TLS):
-            under_way = len(self._waiting) + len(self._dismissed) + len(self._handshakes or ())
-            if self._open_connections() + under_way >= self._connections_max:
+        for _ in range(count_max or (limits.ACCEPT_BATCH if handshakes is None else limits.ACCEPT_BATCH_TLS)):
+            if self._open_connections() + self.pending_count >= self._connections_max:
                 self._pause(listening, f"{self._connections_max} connections are open, the most that are allowed")
                 return
             try:

@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from kvserver import limits
@@ -26,6 +27,7 @@ from kvserver.security.credentials import Credentials
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.security.secure_transport import SecureTransport
 from kvserver.web.connections import HttpConnections
+from kvserver.web.http2 import Http2Requests
 from kvserver.web.listener import Handover, Listener
 from kvserver.web.pages import Pages
 from kvserver.web.site import Site
@@ -61,7 +63,7 @@ class WebServer:
         config: URLs, CORS, host whitelist, request size.
         node: the member.
         methods: the gRPC methods table; the JSON gateway calls the same handlers.
-        grpc_server: gets the gRPC connections.
+        grpc_server: gets the HTTP/2 connections.
         metrics: what ``/metrics`` shows; sources for what is counted here are added.
     """
 
@@ -88,9 +90,11 @@ class WebServer:
                 host_whitelist=host_whitelist,
             )
 
-        self._plain_http = HttpConnections(site(config.host_whitelist))
         # Encrypted requests may name any host: who leads a foreign name here (DNS rebinding) has no certificate for it.
-        self._encrypted_http = HttpConnections(site(("*",)))
+        plain, encrypted = site(config.host_whitelist), site(("*",))
+        self._plain_http, self._plain_http2 = HttpConnections(plain), Http2Requests(plain)
+        self._encrypted_http, self._encrypted_http2 = HttpConnections(encrypted), Http2Requests(encrypted)
+        self._is_grpc_only = bool(config.listen_client_http_urls)
         self._metrics_http = HttpConnections(
             Site(pages, {}, max_request_bytes=config.max_request_bytes, metrics_only=True)
         )
@@ -112,12 +116,12 @@ class WebServer:
                 reuse_port=config.socket_reuse_port,
             )
 
-        # Browsers and curl speak HTTP/2 too, and mean it for pages: they get HTTP/1.1, which only they offer.
-        if config.listen_client_http_urls:
-            clients = listener("listen-client-urls", config.listen_client_urls, self._serve_grpc, None, ("h2",))
+        # HTTP/2 comes first: proxies offer both protocols, and send gRPC by the one that is chosen.
+        if self._is_grpc_only:
+            clients = listener("listen-client-urls", config.listen_client_urls, self._serve_http2, None, ("h2",))
         else:
             clients = listener(
-                "listen-client-urls", config.listen_client_urls, self._serve_grpc, self._serve_http, ("http/1.1", "h2")
+                "listen-client-urls", config.listen_client_urls, self._serve_http2, self._serve_http, ("h2", "http/1.1")
             )
         self._client_listener = clients
         self._http_listener = listener(
@@ -180,13 +184,35 @@ class WebServer:
         for connections in self._all_http:
             connections.abort()
 
-    async def stop(self, grace_seconds: float) -> None:
-        """Stop accepting, let running requests end for ``grace_seconds``, close everything, gRPC connections too."""
+    async def drain(self, grace_seconds: float) -> None:
+        """Stop accepting, tell clients to leave, and serve them until they have left, for ``grace_seconds`` at most.
+
+        HTTP/2 tells them by GOAWAY. HTTP/1.1 can only tell them in an answer, so idle connections stay for a moment.
+        """
+        began = time.monotonic()
+        for connections in self._all_http:
+            connections.drain()
+        for listener in self._listeners:
+            listener.drain()
+        self._grpc_server.drain()
+        while self._open_connections() or any(listener.pending_count for listener in self._listeners):
+            waited = time.monotonic() - began
+            for connections in self._all_http:
+                connections.drain()  # an endless call may have begun meanwhile
+            await asyncio.sleep(limits.SHUTDOWN_POLL_SECONDS)
+            if waited >= grace_seconds:
+                return
+            if waited >= limits.SHUTDOWN_LINGER_SECONDS:
+                self._close_listeners()
+                for connections in self._all_http:
+                    connections.close_idle()
+
+    async def stop(self, grace_seconds: float = 0.0) -> None:
+        """:meth:`drain`, then end the calls that are left with "server stopped", and close everything."""
+        await self.drain(grace_seconds)
         self._close_listeners()
-        await asyncio.gather(
-            self._grpc_server.shutdown(grace_seconds),
-            *(connections.close(grace_seconds) for connections in self._all_http),
-        )
+        await asyncio.gather(self._grpc_server.shutdown(0), *(connections.close() for connections in self._all_http))
+        self._grpc_server.abort("shutdown")  # a connection may still be on its way there
 
     def _open_connections(self) -> int:
         return self._grpc_server.connection_count + self._http_connection_count + len(self._handovers)
@@ -198,25 +224,21 @@ class WebServer:
     def _serve_http(self, sock: socket.socket, peer: str) -> None:
         (self._encrypted_http if isinstance(sock, SecureSocket) else self._plain_http).serve(sock, peer)
 
-    def _serve_grpc(self, sock: socket.socket, peer: str) -> None:
-        make_protocol = self._grpc_server.protocol
+    def _serve_http2(self, sock: socket.socket, peer: str) -> None:
+        requests = self._encrypted_http2 if isinstance(sock, SecureSocket) else self._plain_http2
+        protocol = self._grpc_server.protocol(None if self._is_grpc_only else requests.route)
         if isinstance(sock, SecureSocket):
             sock, machine, received = sock.release()
-
-            def make_protocol() -> asyncio.Protocol:
-                return SecureTransport(machine, self._grpc_server.protocol(), received)
-
-        task = asyncio.get_running_loop().create_task(self._connect_grpc(make_protocol, sock, peer))
+            protocol = SecureTransport(machine, protocol, received)
+        task = asyncio.get_running_loop().create_task(self._connect_http2(protocol, sock, peer))
         self._handovers.add(task)
         task.add_done_callback(self._handovers.discard)
 
-    async def _connect_grpc(
-        self, make_protocol: Callable[[], asyncio.Protocol], sock: socket.socket, peer: str
-    ) -> None:
+    async def _connect_http2(self, protocol: asyncio.Protocol, sock: socket.socket, peer: str) -> None:
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(make_protocol, sock)
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock)
         except OSError as error:
-            log.info("the gRPC connection of %s failed at once: %s", peer, error)
+            log.info("the HTTP/2 connection of %s failed at once: %s", peer, error)
             sock.close()
 
     def _samples(self) -> Mapping[str, Value]:
@@ -248,11 +270,13 @@ class WebServer:
             "etcd_network_client_grpc_received_bytes_total": grpc.bytes_received,
             "etcd_network_client_grpc_sent_bytes_total": grpc.bytes_sent,
             "kvserver_client_connections": {
-                ("grpc",): grpc.connection_count,
-                ("http",): self._http_connection_count,
+                ("grpc",): grpc.connection_count - grpc.http_connection_count,
+                ("http",): self._http_connection_count + grpc.http_connection_count,
             },
             "kvserver_refused_connections_total": sum(listener.refused_total for listener in self._listeners),
-            "kvserver_http_requests_total": sum(connections.requests_total for connections in self._all_http),
+            "kvserver_http_requests_total": sum(each.requests_total for each in self._all_http)
+            + self._plain_http2.requests_total
+            + self._encrypted_http2.requests_total,
         }
 
 

@@ -14,7 +14,7 @@ from tornado.httputil import RequestStartLine
 
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code
-from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, Target, TornadoExchange
+from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, StreamingExchange, Target
 from kvserver.web.gateway import (
     PREFIXES,
     BadTimeoutError,
@@ -59,7 +59,7 @@ class PageTarget:
     def __init__(self, page: Page) -> None:
         self._page = page
 
-    def open_stream(self, exchange: TornadoExchange) -> StreamCall:
+    def open_stream(self, exchange: StreamingExchange) -> StreamCall:
         """Never called: pages are no streams."""
         raise NotImplementedError
 
@@ -79,7 +79,7 @@ class RpcTarget:
         self._message_bytes_max = message_bytes_max
         self.is_stream = rpc.takes_stream or rpc.answers_stream or isinstance(rpc.handler, StreamMethod)
 
-    def open_stream(self, exchange: TornadoExchange) -> StreamCall:
+    def open_stream(self, exchange: StreamingExchange) -> StreamCall:
         """Begin the streaming call."""
         return StreamCall(exchange, self._rpc, self._head, self._message_bytes_max)
 
@@ -138,6 +138,7 @@ class Site:
         self._routes = {} if metrics_only else build_routes(methods)
         self._message_bytes_max = max_request_bytes + limits.GRPC_OVERHEAD_BYTES
         self.body_bytes_max = 2 * self._message_bytes_max
+        self.is_stopping = False
         self._any_origin = not cors or "*" in cors
         self._origins = frozenset(cors)
         self._any_host = not host_whitelist or "*" in host_whitelist

@@ -6,7 +6,7 @@ word of a frame: its length and its kind.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from struct import Struct
 
 from kvserver.limits import WIRE_STATUS_MESSAGE_BYTES_MAX
@@ -63,6 +63,18 @@ def refusal_block(code: int, message: str, extra: bytes) -> bytes:
     status = _literal(b":status", extra) if extra[:1] == b"4" else _STATUS_200
     block = status + _CONTENT_TYPE + trailer_block(code, message)
     return block + _ACCEPT_ENCODING if extra == b"encoding" else block
+
+
+def http_block(status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Return the headers of an answer that is not gRPC; names are in lower case."""
+    first = _STATUS_200 if status == 200 else _literal(b":status", b"%d" % status)
+    return first + b"".join(_literal(name, value) for name, value in fields)
+
+
+def content_length_field(size: int) -> bytes:
+    """Return a ``content-length`` to put behind a block."""
+    digits = b"%d" % size
+    return b"\x0f\x0d%c%b" % (len(digits), digits)
 
 
 def _literal(name: bytes, value: bytes) -> bytes:

@@ -349,7 +349,10 @@ class AnsweringConnection(Machine):
         self._out.append(frame)
 
     def _append_tail(self, tail: bytes) -> None:
-        self._append_headers(tail)
+        if tail[3] == frames.HEADERS:
+            self._append_headers(tail)
+        else:
+            self._out.append(tail)
 
     def _answerable(self, stream_id: int) -> UnaryCall | None:
         """Return the unary call that still wants its answer."""

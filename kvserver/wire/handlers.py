@@ -3,12 +3,14 @@
 A handler gets a :class:`RequestHead` and a :class:`Responder` or a :class:`ServerStream`. These are protocols: a gRPC
 connection is behind them, or something else that carries calls, such as the JSON gateway.
 
-Nothing of HTTP/2 here.
+A request that is not gRPC has an :class:`HttpHandler` and an :class:`HttpStream` instead.
+
+No frames here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
 from kvserver.wire.limits import WireLimits
@@ -133,3 +135,53 @@ class StreamMethod:
     def __init__(self, factory: StreamFactory, *, endless: bool = False) -> None:
         self.factory = factory
         self.endless = endless
+
+
+class HttpStream(Protocol):
+    """Takes the answer to a request that is not gRPC; does nothing when the request is gone.
+
+    Header blocks come from :func:`~kvserver.wire.answer_blocks.http_block`.
+    """
+
+    def respond(self, block: bytes, body: bytes) -> None:
+        """Send a whole answer."""
+
+    def send_head(self, block: bytes) -> None:
+        """Send the headers of an answer."""
+
+    def send_body(self, pieces: Iterable[bytes]) -> None:
+        """Queue more of the answer's body."""
+
+    def end(self) -> None:
+        """End the answer after what was sent."""
+
+
+class HttpHandler(Protocol):
+    """Reacts to a request that is not gRPC, until its answer has ended."""
+
+    @property
+    def held_bytes(self) -> int:
+        """How much of the unfinished request it keeps."""
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the request lasts as long as its client likes; see :class:`StreamMethod`."""
+
+    def on_body(self, data: bytes, is_last: bool) -> None:
+        """A piece of the body arrived."""
+
+    def on_closed(self) -> None:
+        """The stream was reset or the connection is lost."""
+
+    def on_drained(self) -> None:
+        """All that was queued has left."""
+
+    def stop(self) -> None:
+        """End the answer, because the server stops."""
+
+
+HttpFactory = Callable[[HttpStream, str, str], HttpHandler]
+"""Called with (stream, client's address, name in its certificate) when a request begins; returns its handler."""
+
+HttpRouter = Callable[[tuple[tuple[bytes, bytes], ...]], HttpFactory]
+"""Returns what begins the requests with a header list: pseudo-headers first, ``content-length`` left out."""

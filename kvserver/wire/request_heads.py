@@ -1,7 +1,8 @@
 """Header blocks to what a server needs of them: the method, its metadata, a deadline, or why the call is refused.
 
 Clients repeat their header blocks, so heads are kept by the blocks' bytes; most calls find theirs without
-:class:`HeadReader`, in its ``blocks``.
+:class:`HeadReader`, in its ``blocks``. Where the connection has a router for them, requests with neither the content
+type nor a path of gRPC get an :class:`HttpHead`.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from typing import TypeVar, overload
 from kvserver.errors import Code
 from kvserver.limits import WIRE_HEADER_BLOCK_CACHED_BYTES_MAX, WIRE_HEADER_BLOCKS_CACHED
 from kvserver.wire.frames import ErrorCode
-from kvserver.wire.handlers import UnaryHandler
-from kvserver.wire.headers import Field, HeaderDecoder
+from kvserver.wire.handlers import HttpFactory, HttpRouter, UnaryHandler
+from kvserver.wire.headers import TIMEOUT, Field, HeaderDecoder
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import decode_binary, parse_timeout
 from kvserver.wire.routes import Route, Routes
@@ -92,14 +93,37 @@ class RoutedHead:
         self.gzip = gzip
         self.handler: UnaryHandler | None = None if refusal else route.handler
 
+    def with_timeout(self, timeout: bytes) -> RoutedHead:
+        """Return the head with a timeout; a malformed one becomes its refusal."""
+        try:
+            return RoutedHead(
+                self.path, self.metadata, parse_timeout(timeout), self.route, self.refusal, gzip=self.gzip
+            )
+        except ValueError as error:
+            refusal = self.refusal or (Code.INTERNAL, str(error), b"")
+            return RoutedHead(self.path, self.metadata, None, self.route, refusal)
 
-def _with_timeout(head: RoutedHead, timeout: bytes) -> RoutedHead:
-    """Return the head with a timeout; a malformed one becomes its refusal."""
-    try:
-        return RoutedHead(head.path, head.metadata, parse_timeout(timeout), head.route, head.refusal, gzip=head.gzip)
-    except ValueError as error:
-        refusal = head.refusal or (Code.INTERNAL, str(error), b"")
-        return RoutedHead(head.path, head.metadata, None, head.route, refusal)
+
+class HttpHead(RoutedHead):
+    """The head of a request that is not gRPC.
+
+    Attributes:
+        factory: begins a request.
+        body_bytes: the ``content-length``, if there is one.
+    """
+
+    __slots__ = ("_fields", "_router", "body_bytes", "factory")
+
+    def __init__(self, fields: tuple[Field, ...], body_bytes: int | None, router: HttpRouter, no_route: Route) -> None:
+        super().__init__(b"", Metadata({}), None, no_route)
+        self._fields = fields
+        self._router = router
+        self.body_bytes = body_bytes
+        self.factory: HttpFactory = router(fields)
+
+    def with_timeout(self, timeout: bytes) -> HttpHead:
+        """Return the head with a ``grpc-timeout``, which is a header like any other here."""
+        return HttpHead((*self._fields, (TIMEOUT, timeout)), self.body_bytes, self._router, self.route)
 
 
 class HeadReader:
@@ -108,11 +132,13 @@ class HeadReader:
     Args:
         routes: the server's methods.
         limits: bounds of the connection.
+        http: routes the requests that are not gRPC; without it they are refused.
     """
 
-    __slots__ = ("_decoder", "_heads", "_list_bytes_max", "_routes", "blocks")
+    __slots__ = ("_decoder", "_heads", "_http", "_list_bytes_max", "_routes", "blocks")
 
-    def __init__(self, routes: Routes, limits: WireLimits) -> None:
+    def __init__(self, routes: Routes, limits: WireLimits, http: HttpRouter | None = None) -> None:
+        self._http = http
         self._routes = routes
         self._list_bytes_max = limits.header_list_bytes_max
         self.blocks: dict[bytes, RoutedHead] = {}
@@ -128,7 +154,7 @@ class HeadReader:
         """
         recalled = self._decoder.recall(block)
         if recalled is not None:
-            return _with_timeout(*recalled)
+            return recalled[0].with_timeout(recalled[1])
         walked = self._decoder.walk(block)
         if walked is None:
             fields, unchanged = self._decoder.decode(block)
@@ -146,7 +172,7 @@ class HeadReader:
                 head = known
             else:
                 self._decoder.remember(known)
-                head = _with_timeout(known, timeout)
+                head = known.with_timeout(timeout)
         if unchanged and len(block) <= WIRE_HEADER_BLOCK_CACHED_BYTES_MAX:
             if len(self.blocks) >= WIRE_HEADER_BLOCKS_CACHED:
                 self.blocks.clear()
@@ -171,6 +197,8 @@ class HeadReader:
                 metadata[name] = value
         path = pseudo.get(b":path", b"")
         malformed = malformed or not path or b":method" not in pseudo or b":scheme" not in pseudo
+        length = metadata.get(b"content-length")
+        malformed = malformed or (length is not None and not (length.isdigit() and len(length) < 20))
         if malformed or not pseudo.keys() <= {b":path", b":method", b":scheme", b":authority"}:
             refusal = (-ErrorCode.PROTOCOL_ERROR, "malformed request headers", b"")
             return RoutedHead(path, Metadata({}), None, self._routes.unknown, refusal)
@@ -181,6 +209,10 @@ class HeadReader:
         metadata.pop(b"te", None)
         method = pseudo[b":method"]
         route = self._routes.get(path, metadata)
+        is_grpc = content_type.startswith(b"application/grpc") and content_type[16:17] in (b"", b"+", b";")
+        if not is_grpc and route is None and self._http is not None:
+            others = tuple(field for field in fields if field[0] != b"content-length")
+            return HttpHead(others, None if length is None else int(length), self._http, self._routes.unknown)
         seconds: float | None = None
         try:
             seconds = None if timeout is None else parse_timeout(timeout)
@@ -189,7 +221,7 @@ class HeadReader:
         if method != b"POST":
             text = f'Received a HEADERS frame with :method "{method.decode("latin-1")}" which should be POST'
             refusal = (Code.INTERNAL, text, b"405")
-        elif not content_type.startswith(b"application/grpc") or content_type[16:17] not in (b"", b"+", b";"):
+        elif not is_grpc:
             text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
             refusal = (Code.UNKNOWN, text, b"415")
         elif route is None:

@@ -17,14 +17,16 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, cast
 
 from kvserver.limits import (
+    SHUTDOWN_LINGER_SECONDS,
     WIRE_FLUSH_BYTES,
     WIRE_GATHERED_BYTES_MAX,
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
-from kvserver.wire.answering import StreamingCall
+from kvserver.wire.answering import StreamingCall, UnaryCall
 from kvserver.wire.awake import Awake
 from kvserver.wire.handlers import (
+    HttpRouter,
     RequestHead,
     Responder,
     ServerStream,
@@ -116,15 +118,25 @@ class GrpcServer:
         self._timer: asyncio.TimerHandle | None = None
         self._idle: asyncio.Event | None = None
         self._stopping = False
+        self._aborted = False
         self._tick_seconds = max(0.01, min(1.0, self.limits.handshake_seconds, self.limits.keepalive_timeout_seconds))
         self._closed_bytes_received = 0
         self.bytes_sent = 0
         """Bytes handed to sockets."""
         self.connections_accepted = 0
 
-    def protocol(self) -> asyncio.Protocol:
-        """Make the protocol of one connection: for ``loop.create_server`` and ``loop.connect_accepted_socket``."""
-        return _Protocol(self)
+    def protocol(self, http: HttpRouter | None = None) -> asyncio.Protocol:
+        """Make the protocol of one connection: for ``loop.create_server`` and ``loop.connect_accepted_socket``.
+
+        Args:
+            http: routes the requests that are not gRPC; without it they are refused.
+        """
+        return _Protocol(self, http)
+
+    @property
+    def http_connection_count(self) -> int:
+        """Open connections that have carried a request that is not gRPC."""
+        return sum(connection.serves_http for connection in self._connections)
 
     @property
     def connection_count(self) -> int:
@@ -149,15 +161,16 @@ class GrpcServer:
                 open_calls[id(route)] = open_calls.get(id(route), 0) + 1
         return [_counters(route, open_calls.get(id(route), 0)) for route in self._routes]
 
-    async def shutdown(self, grace_seconds: float) -> None:
-        """End all connections: GOAWAY, let calls that have an end reach it for at most ``grace_seconds``, then close.
-
-        New connections are closed at once from now on.
-        """
+    def drain(self) -> None:
+        """Tell all clients to leave (GOAWAY), those that still come too; calls that have an end go on."""
         self._stopping = True
-        idle = self._idle = asyncio.Event()
         for connection in list(self._connections):
             connection.drain()
+
+    async def shutdown(self, grace_seconds: float) -> None:
+        """End all connections: :meth:`drain`, wait for them for at most ``grace_seconds``, then close."""
+        idle = self._idle = asyncio.Event()
+        self.drain()
         if not self._connections:
             return
         try:
@@ -176,7 +189,7 @@ class GrpcServer:
 
     def abort(self, reason: str) -> None:
         """Drop all connections at once, and new ones as soon as they come."""
-        self._stopping = True
+        self._aborted = True
         for connection in list(self._connections):
             connection.drop(reason)
 
@@ -275,13 +288,14 @@ def _counters(route: Route, open_calls: int) -> MethodCounters:
 class _Protocol(ServerConnection, asyncio.Protocol):
     """A server connection on a transport."""
 
-    __slots__ = ("_is_gathered", "_linger_until", "_server", "_transport")
+    __slots__ = ("_is_gathered", "_linger_until", "_parting", "_server", "_transport")
 
-    def __init__(self, server: GrpcServer) -> None:
-        super().__init__(server._routes, server.limits, server._clock)
+    def __init__(self, server: GrpcServer, http: HttpRouter | None) -> None:
+        super().__init__(server._routes, server.limits, server._clock, http)
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._linger_until: float | None = None
+        self._parting: asyncio.TimerHandle | None = None
         self._is_gathered = False
         """Whether the server keeps data of this connection that has to be handled before any other."""
 
@@ -298,6 +312,9 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             # asyncio leaves it off for accepted sockets that are handed over
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._server._opened(self)
+        if self._server._aborted:
+            self.drop("the server has ended")
+            return
         if self._server._stopping:
             self.drain()
         self.flush()
@@ -329,6 +346,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
+        if self._parting is not None:
+            self._parting.cancel()
         self.connection_failed(str(error) if error else "connection closed")
         self._server._closed(self)
 
@@ -374,7 +393,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         if self._out or (self._ready and not self._paused and self._send_window > 0):
             self._wake()
         elif self._goaway_sent and self.drained:
-            transport.close()
+            self._part(transport)
         elif self.closing and self._linger_until is None:
             self._linger_until = self._clock() + WIRE_LINGER_SECONDS
             if self.fault is not None:
@@ -383,6 +402,24 @@ class _Protocol(ServerConnection, asyncio.Protocol):
                 transport.write_eof()
             else:
                 transport.close()
+
+    def _part(self, transport: asyncio.Transport) -> None:
+        """End a drained connection, leaving the close to the client for a moment.
+
+        Clients answer data with window updates and pings. These would reset a closed socket, and the last answers
+        with it.
+        """
+        if self._parting is not None:
+            return
+        if self.closing or transport.is_closing() or not transport.can_write_eof():
+            transport.close()
+            return
+        self.closing = True
+        self._parting = asyncio.get_running_loop().call_later(SHUTDOWN_LINGER_SECONDS, transport.close)
+        try:
+            transport.write_eof()
+        except OSError:  # the client has reset the connection
+            transport.abort()
 
     def open_routes(self) -> Iterable[Route]:
         """Return the methods of the calls that are open."""
@@ -394,8 +431,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             elif isinstance(stream, StreamingCall):
                 if not stream.closed:
                     yield stream.head.route
-            elif not stream.answered:  # type: ignore[attr-defined]  # the third class there is
-                yield stream.route  # type: ignore[attr-defined]
+            elif isinstance(stream, UnaryCall) and not stream.answered:
+                yield stream.route
 
     def abort_soon(self) -> None:
         """Give up the calls that are open, then close."""
@@ -408,6 +445,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def tick(self, now: float) -> None:
         """Enforce the deadlines."""
+        if self._parting is not None:
+            return
         if self._linger_until is not None:
             if now >= self._linger_until and self._transport is not None:
                 self._transport.abort()
@@ -419,8 +458,10 @@ class _Protocol(ServerConnection, asyncio.Protocol):
     def drop(self, reason: str) -> None:
         """Close at once."""
         _log.info("dropping the connection of %s: %s", self.peer, reason)
-        if self._transport is not None:
-            self._transport.abort()
+        self.closing = True  # what was read already is not handled either
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
 
     def _report(self, error: Exception) -> None:
         _log.error("a handler failed", exc_info=error)

@@ -14,6 +14,7 @@ States of a stream, as the class of its entry in ``_streams``:
   one (*half-closed (remote)*). These two are the only states of a call on the hot path.
 * :class:`UnaryCall`: a unary call that comes in several pieces, whose window was changed, or whose answer is queued.
 * :class:`StreamingCall`: a streaming call.
+* :class:`HttpCall`: a request that is not gRPC.
 * no entry: idle (id above ``_last_stream_id``) or closed. ``_unheard`` remembers closed streams whose peer may not know
   yet.
 
@@ -36,10 +37,12 @@ from kvserver.wire.answer_blocks import refusal_block
 from kvserver.wire.answering import AnsweringConnection, StreamingCall, UnaryCall
 from kvserver.wire.faults import GrpcError, PeerFaultError, StreamFaultError
 from kvserver.wire.frames import PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
+from kvserver.wire.handlers import HttpRouter
+from kvserver.wire.http_call import HttpCall
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.machine import OutStream
 from kvserver.wire.messages import MessageAssembler
-from kvserver.wire.request_heads import HeadReader, RoutedHead
+from kvserver.wire.request_heads import HeadReader, HttpHead, RoutedHead
 from kvserver.wire.routes import Route, Routes
 
 _unpack_head = frames.HEAD.unpack_from
@@ -59,6 +62,7 @@ class ServerConnection(AnsweringConnection):
         routes: the server's methods.
         limits: bounds of the connection.
         clock: monotonic seconds, read for rare frames only.
+        http: routes the requests that are not gRPC; without it they are refused.
     """
 
     __slots__ = (
@@ -76,11 +80,16 @@ class ServerConnection(AnsweringConnection):
         "_seen_bytes",
         "_stall_marker",
         "_stalled_since",
+        "serves_http",
     )
 
-    def __init__(self, routes: Routes, limits: WireLimits, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, routes: Routes, limits: WireLimits, clock: Callable[[], float], http: HttpRouter | None = None
+    ) -> None:
         super().__init__(limits, clock)
-        self._head_reader = HeadReader(routes, limits)
+        self._head_reader = HeadReader(routes, limits, http)
+        self.serves_http = False
+        """Whether a request came that is not gRPC."""
         self._blocks = self._head_reader.blocks
         self._preface_seen = False
         self._fast_bytes = _NEVER
@@ -253,6 +262,9 @@ class ServerConnection(AnsweringConnection):
 
     def _open(self, stream_id: int, head: RoutedHead, end_stream: bool) -> None:
         """Begin a call, the slow way."""
+        if head.__class__ is HttpHead:
+            self._open_http(stream_id, head, end_stream)
+            return
         refusal = head.refusal
         if refusal is not None:
             self._refuse(stream_id, head, refusal, end_stream)
@@ -276,6 +288,15 @@ class ServerConnection(AnsweringConnection):
         elif end_stream and not stream.half_closed:
             self._on_data(stream_id, b"", 0, True)
 
+    def _open_http(self, stream_id: int, head: HttpHead, end_stream: bool) -> None:
+        self.serves_http = True
+        call = self._streams[stream_id] = HttpCall(self, stream_id, head)
+        call.begin(head)
+        if end_stream:
+            call.receive(b"", 0, True)
+        if self._goaway_sent:
+            call.stop(only_if_endless=True)
+
     def _refuse(self, stream_id: int, head: RoutedHead, refusal: tuple[int, str, bytes], end_stream: bool) -> None:
         """Answer a request that has no handler or cannot be read."""
         code, text, extra = refusal
@@ -294,6 +315,9 @@ class ServerConnection(AnsweringConnection):
 
     def _on_data(self, stream_id: int, payload: bytes, size: int, end_stream: bool) -> None:
         stream = self._streams.get(stream_id)
+        if stream.__class__ is HttpCall:
+            stream.receive(payload, size, end_stream)
+            return
         if isinstance(stream, RoutedHead):
             stream = self._receiving(stream_id, stream)
         if isinstance(stream, UnaryCall):
@@ -422,6 +446,12 @@ class ServerConnection(AnsweringConnection):
         self._lose(stream, Code.CANCELLED)
         self._reset_counted()
 
+    def _lose(self, stream: object, code: int) -> None:
+        if isinstance(stream, HttpCall):
+            stream.lost()
+        else:
+            super()._lose(stream, code)
+
     def _out_stream(self, stream_id: int) -> OutStream | None:
         stream = self._streams.get(stream_id)
         if isinstance(stream, OutStream):
@@ -449,6 +479,9 @@ class ServerConnection(AnsweringConnection):
 
     def _on_ping(self) -> None:
         """Apply grpc-go's rule: pings below the minimum interval are early; an answer sent in between forgives."""
+        if self.serves_http:  # browsers, proxies and Prometheus know no such rule
+            self._idle_frame()
+            return
         now = self._clock()
         marker = self._window_granted - self._send_window + self._answers
         since = now - self._last_ping_at
@@ -484,12 +517,12 @@ class ServerConnection(AnsweringConnection):
         self._drain_started = self._clock()
         self._out.append(frames.goaway(STREAM_ID_MAX, ErrorCode.NO_ERROR, b"graceful_stop"))
         self._send_ping(_DRAIN_PING)
-        if not self.greeted:
-            self._drain_finish()
         self._gate()
         for stream in list(self._streams.values()):
             if isinstance(stream, StreamingCall) and stream.head.route.endless:
                 self._stop_stream(stream)
+            elif isinstance(stream, HttpCall):
+                stream.stop(only_if_endless=True)
         self._wake()
 
     def _stop_stream(self, stream: StreamingCall) -> None:
@@ -504,6 +537,8 @@ class ServerConnection(AnsweringConnection):
         for stream_id, stream in list(self._streams.items()):
             if isinstance(stream, StreamingCall):
                 self._stop_stream(stream)
+            elif isinstance(stream, HttpCall):
+                stream.stop()
             else:
                 self.fail(stream_id, StoppedError.code, StoppedError.message)
 
@@ -524,12 +559,12 @@ class ServerConnection(AnsweringConnection):
             Why the transport must be dropped now, or ``None``.
         """
         limits = self.limits
+        if self._drain_started is not None and now - self._drain_started > 1.0:
+            self._drain_finish()
         if not self.greeted:
             if now - self._started_at > limits.handshake_seconds:
                 return "no HTTP/2 greeting in time"
             return None
-        if self._drain_started is not None and now - self._drain_started > 1.0:
-            self._drain_finish()
         if self.bytes_received != self._seen_bytes:
             self._seen_bytes = self.bytes_received
             self._last_active = now

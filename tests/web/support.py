@@ -69,7 +69,8 @@ class Rpcs:
             b"/etcdserverpb.KV/Range": UnaryMethod(self.range),
             b"/etcdserverpb.KV/Compact": UnaryMethod(self.wait),
             b"/etcdserverpb.KV/Txn": UnaryMethod(self.explode),
-            b"/etcdserverpb.Lease/LeaseKeepAlive": StreamMethod(self.keepalive),
+            b"/etcdserverpb.Lease/LeaseKeepAlive": StreamMethod(self.keepalive, endless=True),
+            b"/etcdserverpb.Watch/Watch": StreamMethod(self.keepalive, endless=True),
             b"/v3lockpb.Lock/Lock": StreamMethod(self.keepalive),
         }
 

@@ -71,11 +71,6 @@ def test_answers_are_what_protobuf_itself_would_write(message: Message) -> None:
     data = message.SerializeToString()
     written = codec.to_json(data)
     assert json.loads(written) == by_protobuf(message)
-    slices = codec.slices(data)
-    with pytest.raises(StopIteration) as ended:
-        while True:
-            next(slices)
-    assert ended.value.value == written
 
 
 PUTS = st.builds(PutRequest, key=st.binary(max_size=6), value=st.binary(max_size=6), lease=INT64, prev_kv=st.booleans())

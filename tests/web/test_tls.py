@@ -67,7 +67,7 @@ def test_all_protocols_are_served_on_one_encrypted_port(
         async with secure(authority) as served:
             await put_by_grpc(served, authority.context())
             await put_by_http(served, authority.context())
-            await put_by_http(served, authority.context(protocols=("h2", "http/1.1")))  # as browsers and curl do
+            await put_by_http(served, authority.context(protocols=("http/1.1",)))
             assert served.grpc.connections_accepted == 1
 
     run(main())

@@ -1,0 +1,112 @@
+"""The exchange of an HTTP/1.1 request that Tornado reads and frames.
+
+Not here: sockets and deadlines (``connections``), plain requests (``direct``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from tornado.http1connection import HTTP1Connection
+from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
+from tornado.iostream import StreamClosedError
+
+from kvserver import limits
+from kvserver.web.exchange import REASONS, ParsedHeaders, Router, StreamingExchange, date_line, take_write
+
+log = logging.getLogger(__name__)
+
+
+class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
+    """A request that Tornado reads: the delegate of its messages."""
+
+    def __init__(self, site: Router, connection: HTTP1Connection, peer: str, certificate_name: str = "") -> None:
+        super().__init__(site, peer, certificate_name)
+        self._connection = connection
+
+    # -- Tornado's calls ----------------------------------------------------------------------------------------------
+
+    def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
+        """Take the head."""
+        assert isinstance(start_line, RequestStartLine)
+        assert isinstance(headers, ParsedHeaders)
+        self._connection.set_close_callback(self.on_closed)
+        self.begin(start_line, headers)
+        if self.is_stream:
+            self._connection.set_max_body_size(1 << 62)  # of the whole stream; each message has its limit
+            return
+        length = headers.get("Content-Length") or ""
+        if length.isdecimal() and len(length) < 20 and int(length) > limits.HTTP_DRAIN_BYTES_MAX:
+            self._site.refuse_body(self, int(length))
+
+    def data_received(self, chunk: bytes) -> None:
+        """Take a piece of the body."""
+        self.on_body(chunk, False)
+
+    def finish(self) -> None:
+        """The body is complete."""
+        self.on_body(b"", True)
+
+    def on_connection_close(self) -> None:
+        """The client went away."""
+        self.on_closed()
+
+    # -- answers ------------------------------------------------------------------------------------------------------
+
+    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+        self._write_rest(deque((self._http1_head(status, headers, size), *body)))
+
+    def _write_rest(self, pieces: deque[bytes]) -> None:
+        data = take_write(pieces)
+        if pieces:
+            self._write(data, partial(self._write_rest, pieces))
+        else:
+            self._forget_write(self._connection.write(data))
+            self._connection.finish()
+
+    def start_stream(self, status: int, headers: bytes) -> None:
+        """Write the head of a streamed answer."""
+        if self._answered:
+            return
+        parsed = HTTPHeaders.parse((self.headers.cors + headers + date_line()).decode("latin1"))
+        if self.start_line.version == "HTTP/1.0" or self._site.is_stopping:
+            parsed.add("Connection", "close")
+        self._forget_write(
+            self._connection.write_headers(ResponseStartLine("HTTP/1.1", status, REASONS[status]), parsed)
+        )
+
+    def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
+        """Write a piece of a streamed answer; ``written`` is called when the socket took it."""
+        if not self._answered:
+            self._write(data, written)
+
+    def _write(self, data: bytes, written: Callable[[], None]) -> None:
+        future = self._connection.write(data)
+
+        def done(finished: asyncio.Future[None]) -> None:
+            if finished.cancelled() or finished.exception() is not None:
+                return
+            written()
+
+        future.add_done_callback(done)
+
+    def end_stream(self, data: bytes) -> None:
+        """Write the last piece of a streamed answer and end it."""
+        if self._answered:
+            return
+        self._answered = True
+        if data:
+            self._forget_write(self._connection.write(data))
+        self._connection.finish()
+
+    @staticmethod
+    def _forget_write(future: asyncio.Future[None]) -> None:
+        """A write whose failure the close callback tells of anyway."""
+        if future.done() and not future.cancelled():
+            error = future.exception()
+            if error is not None and not isinstance(error, StreamClosedError):
+                log.info("writing an answer failed: %s", error)

@@ -1,0 +1,123 @@
+"""Pages and the JSON gateway over HTTP/2, on the connections of ``wire``.
+
+A request's head is put into the form of HTTP/1.1, so that one :class:`~kvserver.web.site.Site` judges and routes the
+requests of both; the header lines of its answer become a header block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
+
+from tornado.httputil import HTTPInputError, RequestStartLine, parse_request_start_line
+
+from kvserver import limits
+from kvserver.web.exchange import ParsedHeaders, StreamingExchange, date_line
+from kvserver.web.site import Site, refusal
+from kvserver.wire.answer_blocks import content_length_field, http_block
+from kvserver.wire.handlers import HttpFactory, HttpStream
+from kvserver.wire.headers import Field
+
+_CONTINUE = http_block(100, ())
+
+
+class Http2Requests:
+    """Serves the requests of HTTP/2 connections that are not gRPC.
+
+    Args:
+        site: what is served.
+
+    Attributes:
+        requests_total: requests begun so far.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._remembered = lru_cache(limits.HTTP_HEADS_CACHED)(self._route)
+        self.requests_total = 0
+
+    def route(self, fields: tuple[Field, ...]) -> HttpFactory:
+        """Return what begins the requests with these headers."""
+        is_small = sum(len(name) + len(value) for name, value in fields) <= limits.HTTP_HEAD_CACHED_BYTES_MAX
+        return self._remembered(fields) if is_small else self._route(fields)
+
+    def _route(self, fields: tuple[Field, ...]) -> HttpFactory:
+        texts = [(name.decode("latin1"), value.decode("latin1")) for name, value in fields]
+        pseudo = {name: value for name, value in texts if name.startswith(":")}
+        headers = ParsedHeaders()
+        try:
+            start_line = parse_request_start_line(f"{pseudo[':method']} {pseudo[':path']} HTTP/1.1")
+            for name, value in texts[len(pseudo) :]:
+                headers.add(name, value)
+        except HTTPInputError as error:
+            start_line = RequestStartLine(pseudo[":method"], "/", "HTTP/1.1")
+            headers.target = refusal(400, f"400 Bad Request: {error}")
+        if ":authority" in pseudo:
+            headers["Host"] = pseudo[":authority"]
+        waits = (headers.complete().get("Expect") or "").lower() == "100-continue"
+        return partial(self._begin, start_line, headers, waits)
+
+    def _begin(
+        self,
+        start_line: RequestStartLine,
+        headers: ParsedHeaders,
+        waits: bool,
+        stream: HttpStream,
+        peer: str,
+        certificate_name: str,
+    ) -> Http2Exchange:
+        self.requests_total += 1
+        if waits:
+            stream.send_head(_CONTINUE)
+        exchange = Http2Exchange(self._site, peer, certificate_name)
+        exchange.wire = stream
+        exchange.begin(start_line, headers)
+        return exchange
+
+
+class Http2Exchange(StreamingExchange):
+    """A request on a stream of HTTP/2, and that stream's handler. Hot: one object a request.
+
+    Attributes:
+        wire: the stream.
+    """
+
+    wire: HttpStream
+    _written: Callable[[], None] | None = None
+
+    def on_drained(self) -> None:
+        """Learn that all of the answer so far has left."""
+        written, self._written = self._written, None
+        if written is not None:
+            written()
+
+    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+        block = _block(status, self.headers.cors, headers, date_line()) + content_length_field(size)
+        if len(body) == 1:
+            self.wire.respond(block, body[0])
+        else:
+            self.wire.send_head(block)
+            self.wire.send_body(body)
+            self.wire.end()
+
+    def start_stream(self, status: int, headers: bytes) -> None:
+        """Write the head of a streamed answer."""
+        self.wire.send_head(_block(status, self.headers.cors, headers, date_line()))
+
+    def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
+        """Write a piece of a streamed answer; ``written`` is called when the socket took it."""
+        self._written = written
+        self.wire.send_body((data,))
+
+    def end_stream(self, data: bytes) -> None:
+        """Write the last piece of a streamed answer and end it."""
+        self._answered = True
+        self.wire.send_body((data,))
+        self.wire.end()
+
+
+@lru_cache(maxsize=64)
+def _block(status: int, *lines: bytes) -> bytes:
+    """Return header lines as a header block; the answers of one second have a few different ones."""
+    fields = (line.partition(b": ") for line in b"".join(lines).splitlines())
+    return http_block(status, ((name.lower(), value) for name, _, value in fields))

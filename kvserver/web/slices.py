@@ -1,0 +1,193 @@
+"""Large messages as JSON, a slice at a time, so that the loop turns in between.
+
+Neither the message nor its JSON is ever one object: parsing or copying ten megabytes holds the loop for many
+milliseconds. A serialized message is a sequence of fields, and any run of whole fields is a message of the same type.
+So runs of ``JSON_SLICE_BYTES`` are parsed and written one by one; a field larger than that is taken apart in its turn.
+
+Not here: what the JSON of a field is (``jsonpb``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from binascii import b2a_base64
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from math import inf
+
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import DecodeError
+
+from kvserver import limits
+from kvserver.web.jsonpb import Codec, codec_of
+
+Slices = Generator[None, None, list[bytes]]
+"""Pauses after each slice, and returns JSON in pieces."""
+
+_VARINT, _LENGTH_DELIMITED = 0, 2
+"""The wire types that the protocol's messages have."""
+
+
+class Conversion:
+    """Runs slices on the loop.
+
+    Args:
+        slices: the work.
+        done: gets the JSON in pieces, or what went wrong.
+    """
+
+    def __init__(self, slices: Slices, done: Callable[[list[bytes] | Exception], None]) -> None:
+        self._slices = slices
+        self._done = done
+        self._paused_at = inf
+        self._next: asyncio.Handle | None = None
+
+    def run(self) -> None:
+        """Work for a moment, and go on in the loop's next pass if there is more."""
+        self._next = None
+        now = time.monotonic()
+        share = (now - self._paused_at) / 4  # of what others took: a busy loop must not starve a large answer
+        until = now + min(max(share, limits.JSON_SLICE_SECONDS_MIN), limits.JSON_SLICE_SECONDS_MAX)
+        try:
+            next(self._slices)
+            while time.monotonic() < until:
+                next(self._slices)
+        except StopIteration as stop:
+            self._done(stop.value)
+        except Exception as error:
+            self._done(error)
+        else:
+            self._paused_at = time.monotonic()
+            self.run_soon()
+
+    def run_soon(self) -> None:
+        """Work from the loop's next pass on."""
+        self._next = asyncio.get_running_loop().call_soon(self.run)
+
+    def cancel(self) -> None:
+        """Give up; ``done`` is not called any more."""
+        if self._next is not None:
+            self._next.cancel()
+
+
+def json_slices(codec: Codec, parts: Sequence[bytes]) -> Slices:
+    """Return the slices that write what ``codec.to_json`` writes for a message in parts, which are cut anywhere."""
+    return _message(codec, _Reader(parts), sum(map(len, parts)))
+
+
+class _Reader:
+    """Reads bytes that are in parts, and copies little more of them than is asked for."""
+
+    def __init__(self, parts: Sequence[bytes]) -> None:
+        self._parts: deque[bytes | memoryview] = deque(parts)
+
+    def read(self, size: int) -> bytes:
+        taken = []
+        while size > 0:
+            if not self._parts:
+                raise DecodeError("the message is cut off")
+            part = self._parts.popleft()
+            if len(part) > size:
+                view = memoryview(part)
+                self._parts.appendleft(view[size:])
+                part = view[:size]
+            taken.append(part)
+            size -= len(part)
+        return b"".join(taken)
+
+    def unread(self, data: bytes) -> None:
+        self._parts.appendleft(data)
+
+
+def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
+    """Write the next ``size`` bytes as an object."""
+    written: dict[str, list[bytes]] = {}  # by field: its values, each behind a comma
+
+    def keep(name: str, pieces: list[bytes]) -> None:
+        if codec.descriptor.fields_by_name[name].is_repeated:
+            written.setdefault(name, []).extend((b",", *pieces))
+        else:
+            written[name] = [b",", *pieces]
+
+    while size > 0:
+        window = reader.read(min(size, limits.JSON_SLICE_BYTES))
+        end = size if len(window) == size else _end_of_whole_fields(window)
+        if end:
+            reader.unread(window[end:])
+            for name, values in codec.values(window[:end]):
+                keep(name, [values])
+        else:
+            number, start, end = _field_at(window, 0)
+            reader.unread(window[start:])
+            field = codec.descriptor.fields_by_number[number]
+            if field.message_type is not None:
+                keep(field.name, (yield from _message(codec_of(field.message_type), reader, end - start)))
+            elif field.type == FieldDescriptor.TYPE_BYTES:
+                keep(field.name, (yield from _base64(reader, end - start)))
+            else:
+                for name, values in codec.values(window[:start] + reader.read(end - start)):
+                    keep(name, [values])
+        size -= end
+        yield
+    pieces = [b"{"]
+    for field in codec.descriptor.fields:
+        if field.name in written:
+            opening, closing = (b"[", b"]") if field.is_repeated else (b"", b"")
+            pieces.append(b'%b"%b":%b' % (b"," if len(pieces) > 1 else b"", field.name.encode(), opening))
+            pieces += written[field.name][1:]
+            pieces.append(closing)
+    pieces.append(b"}")
+    return pieces
+
+
+def _base64(reader: _Reader, size: int) -> Slices:
+    """Write the next ``size`` bytes as a string."""
+    step = 3 * limits.JSON_SLICE_BYTES  # a multiple of three needs no padding
+    pieces = [b'"']
+    for left in range(size, 0, -step):
+        pieces.append(b2a_base64(reader.read(min(left, step)), newline=False))
+        yield
+    pieces.append(b'"')
+    return pieces
+
+
+def _end_of_whole_fields(data: bytes) -> int:
+    """Return where the last field ends that is complete. Hot: one round a key of a large answer."""
+    size = len(data)
+    start = end = 0
+    try:
+        while end <= size:
+            start = end
+            length = data[start + 1]
+            if data[start] & 0x87 != _LENGTH_DELIMITED:
+                end = _field_at(data, start)[2]
+            elif length < 0x80:
+                end = start + 2 + length
+            else:
+                length, end = _varint_at(data, start + 1)
+                end += length
+    except IndexError:
+        pass  # the data ends before this field's length does
+    return start
+
+
+def _field_at(data: bytes, position: int) -> tuple[int, int, int]:
+    """Return a field's number, and where its content starts and ends."""
+    tag, position = _varint_at(data, position)
+    value, behind = _varint_at(data, position)
+    if tag & 7 == _LENGTH_DELIMITED:
+        return tag >> 3, behind, behind + value
+    if tag & 7 == _VARINT:
+        return tag >> 3, position, behind
+    raise DecodeError(f"a field of wire type {tag & 7}")
+
+
+def _varint_at(data: bytes, position: int) -> tuple[int, int]:
+    """Return a varint's value and where it ends."""
+    value = shift = 0
+    while (byte := data[position]) >= 0x80:
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        position += 1
+    return value | byte << shift, position + 1

@@ -1,0 +1,180 @@
+"""A request that is not gRPC, on a connection that may carry gRPC too: a body comes in, headers and a body go out.
+
+The stream ends with the answer. If the request is not complete by then, the client is told to send no more of it
+(RFC 9113 8.1). A call and its connection are one machine, as in :mod:`~kvserver.wire.answering`.
+
+Not here: which requests these are (``request_heads``), and what they mean.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from kvserver.wire import frames
+from kvserver.wire.answering import AnsweringConnection
+from kvserver.wire.faults import StreamFaultError
+from kvserver.wire.frames import DATA, END_HEADERS, END_STREAM, HEADERS, ErrorCode
+from kvserver.wire.handlers import HttpHandler
+from kvserver.wire.machine import OutStream
+from kvserver.wire.request_heads import HttpHead
+
+_head = frames.HEAD.pack
+
+
+class HttpCall(OutStream):
+    """One request; to its handler an :class:`~kvserver.wire.handlers.HttpStream`. Hot: one object a request."""
+
+    __slots__ = ("_conn", "_half_closed", "_handler", "_held_bytes", "_missing_bytes", "_recv_window", "closed")
+
+    def __init__(self, conn: AnsweringConnection, stream_id: int, head: HttpHead) -> None:
+        super().__init__(stream_id, conn._peer_window)
+        self._conn = conn
+        self._handler: HttpHandler | None = None
+        self._half_closed = False
+        self._held_bytes = 0
+        self._missing_bytes = head.body_bytes
+        self._recv_window = conn.limits.stream_window_bytes
+        self.closed = False
+        """Nothing more can be sent: answered, reset, or the connection is gone."""
+
+    # -- for the connection --------------------------------------------------------------------------------------------
+
+    def begin(self, head: HttpHead) -> None:
+        """Make the handler."""
+        try:
+            self._handler = head.factory(self, self._conn.peer, self._conn.peer_name)
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(error)
+
+    def receive(self, payload: bytes, size: int, end_stream: bool) -> None:
+        """Take a DATA frame of ``size`` bytes, padding included.
+
+        Raises:
+            StreamFaultError: the client broke the rules of the stream, or a limit.
+        """
+        if self._half_closed:
+            raise StreamFaultError(self.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
+        self._half_closed = end_stream
+        self._recv_window -= size
+        if self._recv_window < 0:
+            raise StreamFaultError(self.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
+        if self._missing_bytes is not None:
+            self._missing_bytes -= len(payload)
+            if self._missing_bytes < 0 or (end_stream and self._missing_bytes):
+                raise StreamFaultError(
+                    self.stream_id, ErrorCode.PROTOCOL_ERROR, "the body is not of its content-length"
+                )
+        handler = self._handler
+        if handler is None or self.closed:
+            return
+        try:
+            handler.on_body(payload, end_stream)
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(error)
+        if end_stream or self.closed:
+            return
+        conn = self._conn
+        conn._partial_bytes += handler.held_bytes - self._held_bytes
+        self._held_bytes = handler.held_bytes
+        if conn._partial_bytes > conn.limits.partial_bytes_max:
+            raise StreamFaultError(self.stream_id, ErrorCode.ENHANCE_YOUR_CALM, "too much unfinished request data")
+        limit = conn.limits.stream_window_bytes
+        if self._recv_window * 2 < limit:
+            conn._out.append(frames.window_update(self.stream_id, limit - self._recv_window))
+            self._recv_window = limit
+
+    def after_pump(self) -> None:
+        """Tell the handler when the queue is empty."""
+        if self._handler is not None and not self.buffered_bytes:
+            self._guard(self._handler.on_drained)
+
+    def stop(self, *, only_if_endless: bool = False) -> None:
+        """End the request because the server stops."""
+        if self._handler is not None and (self._handler.is_endless or not only_if_endless):
+            self._guard(self._handler.stop)
+
+    def lost(self) -> None:
+        """The stream was reset or its connection is gone."""
+        handler = self._handler
+        self._conn._forget_queue(self)
+        self._close()
+        if handler is not None:
+            self._guard(handler.on_closed)
+
+    def _close(self) -> None:
+        self.closed = True
+        self._handler = None
+        if self._held_bytes:
+            self._conn._partial_bytes -= self._held_bytes
+            self._held_bytes = 0
+
+    def _guard(self, call: Callable[[], None]) -> None:
+        try:
+            call()
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(error)
+
+    def _handler_failed(self, error: Exception) -> None:
+        self._conn._report(error)
+        if not self.closed:
+            self._conn._reset_stream(self.stream_id, ErrorCode.INTERNAL_ERROR)
+
+    # -- for the handler -----------------------------------------------------------------------------------------------
+
+    def respond(self, block: bytes, body: bytes) -> None:
+        """Send a whole answer."""
+        conn = self._conn
+        size = len(body)
+        if (
+            self.closed
+            or not self._half_closed
+            or size + len(block) > conn._fast_max
+            or size > self.send_window
+            or size > conn._send_window
+        ):
+            self.send_head(block)
+            self.send_body((body,))
+            self.end()
+            return
+        stream_id = self.stream_id
+        self._close()
+        del conn._streams[stream_id]
+        conn._send_window -= size
+        conn._out += (
+            _head(len(block) << 8 | HEADERS, END_HEADERS, stream_id),
+            block,
+            _head(size << 8 | DATA, END_STREAM, stream_id),
+            body,
+        )
+        if not conn._dirty:
+            conn._wake()
+
+    def send_head(self, block: bytes) -> None:
+        """Send the headers of an answer."""
+        if not self.closed:
+            self._conn._append_headers(frames.header_frames(self.stream_id, block, end_stream=False))
+            self._conn._wake()
+
+    def send_body(self, pieces: Iterable[bytes]) -> None:
+        """Queue more of the answer's body."""
+        if self.closed:
+            return
+        conn = self._conn
+        if conn._queued_bytes > conn.limits.queued_bytes_max:
+            conn._reset_stream(self.stream_id, ErrorCode.ENHANCE_YOUR_CALM)
+            return
+        for piece in pieces:
+            if piece:
+                conn._queue_data(self, piece)
+        conn._wake()
+
+    def end(self) -> None:
+        """End the answer after what was sent."""
+        if self.closed:
+            return
+        self._close()
+        tail = frames.frame(DATA, END_STREAM, self.stream_id)
+        if not self._half_closed:
+            tail += frames.rst_stream(self.stream_id, ErrorCode.NO_ERROR)
+            self._conn._remember_unheard(self.stream_id)
+        self._conn._send_tail(self, tail)

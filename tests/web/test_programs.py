@@ -1,0 +1,65 @@
+"""curl, h2load, nginx and haproxy reach gRPC, JSON and the pages of a node over TLS."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from base64 import b64encode
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
+from kvserver.wire.messages import frame_message
+from tests.web.proxies import PROXIES, SecureNode, check_through, installed, secure_node
+
+pytestmark = pytest.mark.processes
+
+GRPC = ("-H", "content-type: application/grpc")
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureNode]:
+    with secure_node(tmp_path_factory.mktemp("authority")) as running:
+        yield running
+
+
+def need(name: str) -> str:
+    return installed(name) or pytest.skip(f"{name} is not installed")
+
+
+def curl(node: SecureNode, path: str, body: bytes = b"", *flags: str) -> bytes:
+    command = [need("curl"), "-sSf", "--cacert", str(node.authority.file), "-w", "%{http_version}", *flags]
+    command += ["--data-binary", "@-"] if body else []
+    said = subprocess.run([*command, node.process.client_url + path], input=body, stdout=subprocess.PIPE, check=True)
+    assert said.stdout.endswith(b"2"), "HTTP/2"
+    return said.stdout[:-1]
+
+
+def test_curl_reaches_everything_by_http2(node: SecureNode) -> None:
+    assert json.loads(curl(node, "/health"))["health"] == "true"
+    assert b"etcd_server_has_leader 1" in curl(node, "/metrics")
+    put = frame_message(PutRequest(key=b"c").SerializeToString())
+    assert PutResponse.FromString(curl(node, "/etcdserverpb.KV/Put", put, *GRPC)[5:]).header.revision > 1
+    value = b64encode(bytes(range(256)) * 5000).decode()
+    curl(node, "/v3/kv/put", json.dumps({"key": "Yw==", "value": value}).encode())
+    assert json.loads(curl(node, "/v3/kv/range", b'{"key":"Yw=="}'))["kvs"][0]["value"] == value
+
+
+def test_h2load_reaches_everything_by_http2(node: SecureNode, tmp_path: Path) -> None:
+    (tmp_path / "grpc").write_bytes(frame_message(PutRequest(key=b"h").SerializeToString()))
+    (tmp_path / "json").write_text('{"key":"aA=="}')
+    curl(node, "/v3/kv/deleterange", b'{"key":"aA=="}')
+    for path, *flags in (("/health",), ("/v3/kv/put", "-d", "json"), ("/etcdserverpb.KV/Put", "-d", "grpc", *GRPC)):
+        command = [need("h2load"), "-n", "20", *flags, node.process.client_url + path]
+        said = subprocess.check_output(command, cwd=tmp_path, text=True)
+        assert "Application protocol: h2" in said
+        assert "20 succeeded" in said
+    assert json.loads(curl(node, "/v3/kv/range", b'{"key":"aA=="}'))["kvs"][0]["version"] == "40"
+
+
+@pytest.mark.parametrize("name", PROXIES)
+def test_a_proxy_passes_puts_and_watches_by_grpc_and_json(node: SecureNode, name: str) -> None:
+    need(name)
+    check_through(name, node, idle_seconds=0)
