@@ -246,11 +246,13 @@ class Server:
             if network is not None:
                 stack.push_async_callback(network.stop)
             if web is not None:
-                stack.push_async_callback(web.stop, limits.SHUTDOWN_GRACE_SECONDS)
+                stack.push_async_callback(web.stop)
             if assembly is not None:
                 stack.callback(assembly.engine.stop)
             for task in tasks:
                 task.cancel()
+            if web is not None:  # first, so that no client is refused what it could have asked of another member
+                await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
                 await runner.drain(limits.SHUTDOWN_GRACE_SECONDS)
 

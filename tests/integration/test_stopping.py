@@ -1,4 +1,4 @@
-"""Members that are stopped while others' clients watch: real processes, and clients that others wrote."""
+"""Members that are stopped while others' clients watch and write: real processes, and clients that others wrote."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.restarts import restart_under_writes
 from tests.integration.test_membership import ctl, until
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, etcdctl_environment, newest
@@ -76,3 +77,10 @@ def test_watches_go_on_without_a_gap_while_every_member_is_stopped_in_turn(tmp_p
             for watch in watches.values():
                 watch.kill()
                 watch.wait()
+
+
+@pytest.mark.timeout(600)  # the client for Go may have to be built
+def test_no_write_fails_while_every_member_is_restarted_in_turn() -> None:
+    writers = restart_under_writes(rounds=1)
+    assert [failure for writer in writers for failure in writer.failures] == []
+    assert [writer.stored for writer in writers] == [writer.acknowledged for writer in writers]

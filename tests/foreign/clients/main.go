@@ -1,6 +1,7 @@
 // Command clients uses what etcd's Go client offers beside plain calls, and prints what came of it.
 //
 // The same lines have to come from a kvserver node and from genuine etcd.
+// "clients write KEY ENDPOINT..." only writes; see writers.go.
 package main
 
 import (
@@ -196,6 +197,10 @@ func streamed(ctx context.Context, client *clientv3.Client) {
 }
 
 func main() {
+	if os.Args[1] == "write" {
+		write(os.Args[2], os.Args[3:])
+		return
+	}
 	endpoint := os.Args[1]
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
