@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
+from kvserver.flags import LOG_STREAMS
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -78,7 +79,6 @@ _LEVEL_NAMES = {
     logging.ERROR: "error",
     logging.CRITICAL: "fatal",
 }
-_STREAMS = {"default": "stderr", "stderr": "stderr", "systemd/journal": "stderr", "stdout": "stdout"}
 _STANDARD_FIELDS = frozenset((*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"))
 
 
@@ -131,7 +131,7 @@ def set_up_logging(level: str = "info", log_format: str = "", outputs: Sequence[
     """
     handlers: list[logging.Handler] = []
     for output in outputs or ("default",):
-        stream = _STREAMS.get(output)
+        stream = LOG_STREAMS.get(output)
         handler: logging.Handler
         if stream is not None:
             handler = logging.StreamHandler(getattr(sys, stream))

@@ -166,6 +166,9 @@ def address_of(url: str) -> Address:
     return Address(host, port, "", parts.scheme == "https")
 
 
+LOG_STREAMS = {"default": "stderr", "stderr": "stderr", "systemd/journal": "stderr", "stdout": "stdout"}
+"""The words of ``--log-outputs`` that are no files, each with its stream."""
+
 STREAMS_UNLIMITED = 2**32 - 1
 """etcd's default of ``--max-concurrent-streams``: none is announced to clients."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvserver.config.sources import PORT_FLAG, read_arguments, read_texts
 from kvserver.errors import ConfigError
-from kvserver.flags import Given, parse_words
+from kvserver.flags import LOG_STREAMS, Given, parse_words
 
 USAGE = """\
 Usage: kvserver systemd-unit [flags of the node]
@@ -25,7 +25,7 @@ and to belong to the user kvserver. Name certificates too if they lie below /hom
 
 STATE_DIRECTORY = "/var/lib/kvserver"
 _WRITTEN = ("data-dir", "wal-dir", "backup-dir")
-_LOG_STREAMS = ("default", "stderr", "stdout", "systemd/journal")
+
 
 UNIT = """\
 [Unit]
@@ -100,7 +100,7 @@ def _paths(given: Given) -> Iterator[tuple[str, str, bool]]:
     for name, (text, where) in given.items():
         if name == "log-outputs":
             for output in parse_words(text):
-                if output not in _LOG_STREAMS and not output.startswith("/dev/"):
+                if output not in LOG_STREAMS and not output.startswith("/dev/"):
                     yield output, where, False
                     yield str(Path(output).parent), where, True  # rotation replaces the file
         elif name == "auth-token":

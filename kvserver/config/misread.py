@@ -7,9 +7,8 @@ files in such a place goes on with them: in the right place it would start empty
 
 from __future__ import annotations
 
-import glob
-import os
 from collections.abc import Mapping
+from pathlib import Path
 
 from kvserver.config.options import FLAGS
 from kvserver.errors import ConfigError
@@ -33,7 +32,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
     """
     found = dict(given)
     for name, (text, where) in given.items():
-        if name not in FLAGS or name == "discovery-password":
+        if name not in FLAGS or FLAGS[name][1].refusal:
             continue
         others = [formerly[name]] if name in formerly else []
         if not _in_use(given, name, text):
@@ -42,7 +41,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             found[name] = (used, where)
             notices.append(
                 f"{where} is {text}, but was read as {used} before: going on with the files in "
-                f"{os.path.abspath(_place(given, name, used))}. Stop the member and move them to "
+                f"{Path(_place(given, name, used)).absolute()}. Stop the member and move them to "
                 f"{_place(given, name, text)}"
             )
         elif name in formerly and name in ("name", "initial-cluster-token"):
@@ -52,7 +51,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
         elif len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES:
             said = f"{where} is {text}: the quotation marks are part of the value, as docker --env-file passes them"
             if _in_use(given, name, text):
-                place = os.path.abspath(_place(given, name, text))
+                place = Path(_place(given, name, text)).absolute()
                 said += f"; going on with the files in {place}. Stop the member, move them and remove the marks"
             elif name in _FOLDERS:
                 raise ConfigError(f"{said}, and would be part of the folder's name; remove them")
@@ -71,6 +70,9 @@ def _in_use(given: Given, name: str, text: str) -> bool:
     place = _place(given, name, text)
     if not place:
         return False
-    if name in ("name", "data-dir"):
-        return os.path.isdir(os.path.join(place, "member"))
-    return os.path.isfile(place) or any(glob.iglob("*", root_dir=place))
+    try:
+        if name in ("name", "data-dir"):
+            return Path(place, "member").is_dir()
+        return Path(place).is_file() or any(Path(place).glob("*"))
+    except OSError:  # what this process cannot look at, it cannot go on with; whoever opens the place says why
+        return False

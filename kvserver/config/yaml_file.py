@@ -62,7 +62,7 @@ def _scalar(loader: _Loader, node: yaml.ScalarNode) -> Scalar | str:
 for _kind in ("bool", "int", "float"):
     _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _scalar)
 for _kind in ("timestamp", "value"):
-    _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _Loader.construct_yaml_str)
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", lambda loader, node: node.value)
 
 
 def settings(path: str) -> Iterator[tuple[str, str, object]]:
