@@ -12,6 +12,7 @@ import random
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 
 from recipes._base.arguments import check_client, check_timeout, whole_number
 from recipes.client.client import Client
@@ -74,11 +75,11 @@ class Counter:
         self._operation_key = self._key + b"/operation"
         self._seen: _Seen | None = None
 
-    async def get(self, *, timeout: float | None = None) -> int:
+    async def get(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the number."""
         return self._take(await self._client.range(self._key, timeout=timeout)).number or 0
 
-    async def add(self, delta: int = 1, *, timeout: float | None = None) -> int:
+    async def add(self, delta: int = 1, *, timeout: float | timedelta | None = None) -> int:
         """Add to the number; return the sum.
 
         Args:
@@ -92,7 +93,7 @@ class Counter:
         whole_number("delta", delta, least=-(1 << 63), most=(1 << 63) - 1)
         return await self.change(lambda number: (number or 0) + delta, timeout=timeout)
 
-    async def set(self, value: int, *, timeout: float | None = None) -> None:
+    async def set(self, value: int, *, timeout: float | timedelta | None = None) -> None:
         """Set the number, whatever it was.
 
         Raises:
@@ -106,7 +107,7 @@ class Counter:
         compute: Callable[[int | None], int],
         *,
         along: Callable[[int], Sequence[Operation]] = lambda _: (),
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Replace the number by what ``compute`` makes of it, once.
 
@@ -118,7 +119,7 @@ class Counter:
         Returns:
             The new number.
         """
-        check_timeout(timeout)
+        timeout = check_timeout(timeout)
         deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
         operation = secrets.token_hex(OPERATION_BYTES)
         lost: _Lost | None = None

@@ -12,6 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Literal, Self
 
@@ -198,7 +199,7 @@ class Discovery(Openable):
             logger.warning("service %s: calls to %s fail; leaving it out for a while", self.service, instance.address)
 
     async def wait_for(
-        self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | None = None
+        self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | timedelta | None = None
     ) -> Discovery:
         """Wait until a condition holds, looking at each change.
 

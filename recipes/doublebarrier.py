@@ -12,16 +12,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
 
-from recipes._base.arguments import check_client, whole_number
+from recipes._base.arguments import check_client, in_seconds, whole_number
 from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Acquirable, Body, Held, HoldOptions, OnLost
+from recipes._base.holding import Body, Held, OnLost
 from recipes._base.in_time import in_a_hurry
 from recipes._base.queue_rules import Admission, group_key
-from recipes._base.safe_writes import finish
 from recipes._base.wait_until import wait_until
+from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import CreateRevision, Delete, Get, Put
@@ -31,7 +32,7 @@ from recipes.session import Attempts, Session
 logger = logging.getLogger(__name__)
 
 MEMBERS_MAX = 10_000
-"""The most members of a group: whoever comes reads the keys of those who wait."""
+"""The most members of a group: whoever makes it complete reads the keys of those who wait."""
 
 
 class Participation(Held):
@@ -67,11 +68,11 @@ class DoubleBarrier:
         name: str | bytes,
         members: int,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._client = check_client(client)
         self._place = _Place(
@@ -83,7 +84,7 @@ class DoubleBarrier:
         self.name = to_text(to_bytes(name))
         self.members = members
 
-    async def enter(self, *, timeout: float | None = None) -> Participation:
+    async def enter(self, *, timeout: float | timedelta | None = None) -> Participation:
         """Wait until the group is complete.
 
         Args:
@@ -97,7 +98,7 @@ class DoubleBarrier:
         """
         return await self._place.acquire(timeout=timeout)
 
-    async def leave(self, *, timeout: float | None = None) -> bool:
+    async def leave(self, *, timeout: float | timedelta | None = None) -> bool:
         """Wait until everybody of the group has left, or died. However the call ends, this member's place is given up.
 
         Args:
@@ -139,7 +140,9 @@ class DoubleBarrier:
                 return (None, others[0], inside.revision) if others else (True, b"", inside.revision)
 
         try:
-            await wait_until(self._client, look, deletes=True, timeout=timeout, what=f"{self} still has members inside")
+            await wait_until(
+                self._client, look, deletes=True, timeout=in_seconds(timeout), what=f"{self} still has members inside"
+            )
         finally:
             if self._place.held is not None:
                 with in_a_hurry(timeout is not None):
@@ -174,6 +177,7 @@ class _Place(Acquirable[Participation]):
 
     _WAITED_FOR = "not all members have come"
     _SHAREABLE = False  # it remembers the group that it is in
+    _TAKES_SPARE_LEASES = False  # who began anew might be admitted twice
 
     def __init__(self, client: Client, name: str | bytes, members: int, **options: Unpack[HoldOptions]) -> None:
         self.what = f"double barrier {to_text(to_bytes(name))!r}"
@@ -217,7 +221,7 @@ class _Member(Contender):
 
     async def enter(self, seconds: float | None = None) -> bool:
         await super().enter(seconds)
-        await finish(self._admit())
+        await self._write(self._admit())
         return False
 
     async def _admit(self) -> None:
@@ -230,6 +234,9 @@ class _Member(Contender):
         while True:
             self._session.check()
             try:
+                come = await self._client.range(self._members, prefix=True, count_only=True, timeout=attempts.timeout)
+                if come.count < self._size:
+                    return
                 state = await self._client.txn(
                     then=[
                         Get(self._members, prefix=True, sort_by="create", keys_only=True),

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
 from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Acquirable, Held, HoldOptions, OnLost
+from recipes._base.holding import Held, OnLost
 from recipes._base.lifecycle import News
 from recipes._base.mirror import Change, Mirror
+from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Put
@@ -143,7 +145,7 @@ class Election:
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
     ) -> None:
@@ -155,7 +157,7 @@ class Election:
         self._on_lost = on_lost
         self._candidacy()  # refuses wrong arguments here and now
 
-    def _candidacy(self, value: str | bytes | None = None, timeout: float | None = None) -> _Candidacy:
+    def _candidacy(self, value: str | bytes | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
         return _Candidacy(
             self._client,
             self.name,
@@ -166,7 +168,9 @@ class Election:
             timeout=timeout,
         )
 
-    async def campaign(self, value: str | bytes | None = None, *, timeout: float | None = None) -> Leadership:
+    async def campaign(
+        self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None
+    ) -> Leadership:
         """Stand for election and wait to be elected.
 
         Args:
@@ -180,14 +184,14 @@ class Election:
         """
         return await self._candidacy(value).acquire(timeout=timeout)
 
-    def lead(self, value: str | bytes | None = None, *, timeout: float | None = None) -> LeadContext:
+    def lead(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
         On loss the body is cancelled and :class:`~recipes.errors.SessionLostError` raised, unless ``on_lost="event"``.
         """
         return LeadContext(self._candidacy(value, timeout))
 
-    async def leader(self, *, timeout: float | None = None) -> Leader | None:
+    async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return who leads now, None when nobody does."""
         result = await self._client.range(self._prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)
         return None if result.first is None else Leader(result.first)

@@ -10,10 +10,12 @@ fencing token into what it writes.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from recipes._base.arguments import check_client
 from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Acquirable, Held, OnLost
+from recipes._base.holding import Held, OnLost
+from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.types import KeyValue
@@ -58,11 +60,11 @@ class Lock(Acquirable[HeldLock]):
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         reentrant: bool = False,
     ) -> None:
         check_client(client)
@@ -85,11 +87,11 @@ class Lock(Acquirable[HeldLock]):
     def _hold(self, places: Sequence[Contender], session: Session) -> HeldLock:
         return HeldLock(places[0], session, what=self._what)
 
-    async def holder(self, *, timeout: float | None = None) -> KeyValue | None:
+    async def holder(self, *, timeout: float | timedelta | None = None) -> KeyValue | None:
         """Return the key of who holds the lock now, whoever that is; its value is the owner's text, None when free."""
         result = await self._client.range(self._prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)
         return result.first
 
-    async def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they will get the lock."""
         return (await self._client.range(self._prefix, prefix=True, sort_by="create", timeout=timeout))[1:]

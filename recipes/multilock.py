@@ -7,11 +7,13 @@ always taken in the same order, whatever the caller's, so two multi-locks never 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
 
 from recipes._base.arguments import check_client
 from recipes._base.contender import Contender
-from recipes._base.holding import Acquirable, OnLost
+from recipes._base.holding import OnLost
 from recipes._base.lifecycle import any_thread
+from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Compare
@@ -105,11 +107,11 @@ class MultiLock(Acquirable[HeldLocks]):
         client: Client,
         names: Iterable[str | bytes],
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         check_client(client)
         if isinstance(names, str | bytes):

@@ -7,13 +7,15 @@ a writer for the nearest of either side.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Unpack
 from weakref import WeakSet
 
 from recipes._base.arguments import check_client
 from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Acquirable, HoldOptions, OnLost
+from recipes._base.holding import OnLost
 from recipes._base.queue_rules import Exclusive
+from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Get
@@ -52,11 +54,11 @@ class RWLock:
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._client = check_client(client)
         self._base = queue_prefix(name)
@@ -83,12 +85,12 @@ class RWLock:
             **self._options,
         )
 
-    async def holders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that hold it now, readers or one writer; their values are the owners' texts."""
         queue = await self.contenders(timeout=timeout)
         return queue[: self._holding(queue)]
 
-    async def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they came."""
         queue = await self.contenders(timeout=timeout)
         return queue[self._holding(queue) :]
@@ -97,7 +99,7 @@ class RWLock:
         writers = queue_prefix(self._base + b"write")
         return holding([item.raw_key.startswith(writers) for item in queue])
 
-    async def contenders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
         sides = await self._client.txn(
             then=[Get(queue_prefix(self._base + side), prefix=True) for side in (b"read", b"write")],

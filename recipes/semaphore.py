@@ -7,11 +7,13 @@ which all users have to agree.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from recipes._base.arguments import check_client, whole_number
 from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Acquirable, Held, OnLost
+from recipes._base.holding import Held, OnLost
 from recipes._base.queue_rules import Permits
+from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.types import KeyValue
@@ -55,11 +57,11 @@ class Semaphore(Acquirable[HeldPermit]):
         name: str | bytes,
         permits: int,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         check_client(client)
         self.name = to_text(to_bytes(name))
@@ -76,14 +78,14 @@ class Semaphore(Acquirable[HeldPermit]):
     def _hold(self, places: Sequence[Contender], session: Session) -> HeldPermit:
         return HeldPermit(places[0], session, what=f"a permit of {self._what}")
 
-    async def holders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that hold a permit now; their values are the owners' texts."""
         return (await self._queue(timeout))[: self.permits]
 
-    async def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they will get a permit."""
         return (await self._queue(timeout))[self.permits :]
 
-    async def _queue(self, timeout: float | None) -> list[KeyValue]:
+    async def _queue(self, timeout: float | timedelta | None) -> list[KeyValue]:
         prefix = queue_prefix(self._permits_name)
         return list(await self._client.range(prefix, prefix=True, sort_by="create", timeout=timeout))

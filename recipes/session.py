@@ -17,14 +17,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
+import os
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Self
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes._base.arguments import check_client, number, whole_number
+from recipes._base.arguments import check_client, duration, whole_seconds
+from recipes._base.functions import check_function, tell
 from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.safe_writes import finish
@@ -33,6 +35,7 @@ from recipes.client.client import Client
 from recipes.client.clock import LeaseClock, SessionState, now
 from recipes.client.forking import tell_after_fork
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
+from recipes.client.types import unnamed_leases
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
@@ -43,7 +46,7 @@ from recipes.errors import (
 
 logger = logging.getLogger(__name__)
 
-Listener = Callable[[SessionState], None]
+Listener = Callable[[SessionState], object]
 
 TTL_SECONDS_MIN = 2
 """The shortest TTL that servers grant; they raise shorter ones to their minimum."""
@@ -55,18 +58,18 @@ ATTEMPT_SECONDS_MIN = 0.05
 """An attempt gets so long at least: one that begins as its session ends is to fail for that reason."""
 
 
-def check_ttl(ttl: int) -> int:
+def check_ttl(ttl: int | timedelta) -> int:
     """Return a time to live in seconds if it is one.
 
     Raises:
         TypeError: it is no whole number.
         ValueError: servers grant no such lease.
     """
-    return whole_number("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
+    return whole_seconds("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
 
 
 class LostEvent(asyncio.Event):
-    """An event that is set when something is lost; asking it looks at the clock.
+    """An event that is set when something is lost; asking it looks at the clock. It is true when it is set.
 
     Args:
         probe: Returns whether the thing is lost now.
@@ -105,6 +108,9 @@ class LostEvent(asyncio.Event):
             self.set()
         return lost
 
+    def __bool__(self) -> bool:
+        return self.is_set()
+
 
 class Session(Openable):
     """A lease that is kept alive until it is closed or lost.
@@ -123,7 +129,7 @@ class Session(Openable):
             await kv.put("workers/7", "here", lease=session)
     """
 
-    def __init__(self, client: Client, *, ttl: int = 10, tied_to_loop: bool = False) -> None:
+    def __init__(self, client: Client, *, ttl: int | timedelta = 10, tied_to_loop: bool = False) -> None:
         check_client(client)
         self.client = client
         self.ttl = check_ttl(ttl)
@@ -156,6 +162,11 @@ class Session(Openable):
         Raises:
             RuntimeError: the session was not opened.
         """
+        unnamed_leases.discard(self._lease_id)
+        return self._unnamed_lease_id()
+
+    def _unnamed_lease_id(self) -> int:
+        """Return the lease's id, for a key that the caller will see deleted."""
         if self._clock is None:
             raise RuntimeError("the session is not open: enter it as a context manager, or call open() first")
         return self._lease_id
@@ -208,8 +219,9 @@ class Session(Openable):
     def add_listener(self, listener: Listener) -> None:
         """Have ``listener(state)`` called on the loop at each change of state.
 
-        It must not block; it may start tasks.
+        It must not block; an ``async def`` is run as a task.
         """
+        check_function("listener", listener)
         self._listeners.append(listener)
 
     def remove_listener(self, listener: Listener) -> None:
@@ -219,7 +231,7 @@ class Session(Openable):
 
     # life
 
-    async def open(self, *, timeout: float | None = None) -> Self:
+    async def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Grant the lease and begin to keep it alive. Cancelling leaves no lease behind.
 
         Args:
@@ -232,8 +244,8 @@ class Session(Openable):
             raise RuntimeError("a session is opened once: make a new Session")
         self._loop = asyncio.get_running_loop()
         self.lost.belongs_here()
-        self._lease_id = _new_lease_id()
-        seconds = self.client._core.config.timeout_seconds if timeout is None else number("timeout", timeout)
+        self._lease_id = new_lease_id()
+        seconds = self.client._core.config.timeout_seconds if timeout is None else duration("timeout", timeout)
         try:
             await opening(self.client, self._open(seconds), lambda _: self.close())
         except asyncio.CancelledError:
@@ -271,7 +283,6 @@ class Session(Openable):
                     if first_sent_at:
                         self._hub().revoke_soon(self._lease_id, self.ttl)
                     raise
-                await asyncio.sleep(min(backoff.next(), max(0.0, deadline - now())))
             except ClientError as error:
                 if not (first_sent_at and error.code == Code.FAILED_PRECONDITION):
                     raise
@@ -280,8 +291,9 @@ class Session(Openable):
                     ttl, sent_at = self.ttl, first_sent_at
                     break
                 self._hub().revoke_soon(self._lease_id, self.ttl)  # too old to be kept alive in time
-                self._lease_id = _new_lease_id()
+                self._lease_id = new_lease_id()
                 first_sent_at = 0.0
+            await asyncio.sleep(min(backoff.next(), max(0.0, deadline - now())))
         self._clock = LeaseClock(ttl, sent_at)
         self._keeper = LeaseKeeper(self._lease_id, self._clock, self._notify)
         self._hub().add(self._keeper)
@@ -323,12 +335,10 @@ class Session(Openable):
             return
         self._told = state
         if state is SessionState.LOST:
+            unnamed_leases.discard(self._lease_id)
             self.lost.set()
         for listener in list(self._listeners):
-            try:
-                listener(state)
-            except Exception:
-                logger.exception("session %x: a listener failed", self._lease_id)
+            tell(f"session {self._lease_id:x}: a listener", listener, state)
 
     def __repr__(self) -> str:
         if self._clock is None:
@@ -336,8 +346,9 @@ class Session(Openable):
         return f"Session({self._lease_id:x}, ttl={self.ttl}, {self.state.value})"
 
 
-def _new_lease_id() -> int:
-    return random.SystemRandom().getrandbits(62) + 1
+def new_lease_id() -> int:
+    """Return an id that no lease has."""
+    return (int.from_bytes(os.urandom(8)) >> 2) + 1
 
 
 class Attempts(Backoff):
@@ -351,7 +362,7 @@ class Attempts(Backoff):
     __slots__ = ("_deadline", "_session")
 
     def __init__(self, session: Session, seconds: float | None = None) -> None:
-        super().__init__()
+        super().__init__(session.client._core.rng)
         self._session = session
         self._deadline = math.inf if seconds is None else now() + seconds
 

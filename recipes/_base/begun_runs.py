@@ -17,7 +17,7 @@ import threading
 from collections.abc import Awaitable
 from dataclasses import dataclass
 
-from recipes._base.holding import current_caller
+from recipes._base.callers import current_caller
 from recipes._base.safe_writes import finish
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client

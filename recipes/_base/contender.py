@@ -3,7 +3,8 @@
 Contenders for a name each put a key ``<name>/<lease hex>-<unique id>``, kept by their session's lease. For a lock and
 an election the one with the smallest create revision holds; everybody else waits for the deletion of the key just
 before its own, and of that one only, so that a release wakes one waiter. :mod:`recipes._base.queue_rules` has the rules
-of the others. The create revision of a contender's key is its fencing token.
+of the others; many waiters of one client count instead (:mod:`recipes._base.countdown`).
+The create revision of a contender's key is its fencing token.
 
 This is the layout of etcd's ``concurrency`` package, of ``etcdctl lock`` and ``elect`` and of the servers' own lock and
 election services, which order by create revision below the same prefix; all of them can contend for one name.
@@ -11,12 +12,11 @@ election services, which order by create revision below the same prefix; all of 
 Rules that keep it right, whatever is cancelled, lost or delayed:
 
 - the key is chosen before the first attempt, so a repeated attempt recognises an earlier one whose answer was lost;
-- steps that write run to their end before a cancellation counts (:mod:`recipes._base.safe_writes`), and are then taken
-  back;
+- a step that may create the key runs to its end before it is taken back, unless the lease is revoked anyway;
 - an attempt whose answer was lost may yet arrive after its key was removed: the key is watched for a while, and
   removed again;
 - if the servers refuse to remove the key, the session's lease is ended;
-- after waking, one read checks that the contender's key still exists *and* whose turn it is;
+- after waking, a request checks that the contender's key still exists when its turn has come;
 - a watch alone is not trusted: etcd before 3.4.34 and 3.5.16 never tells of a deletion that was compacted away before
   the watch had it (etcd #18089), so a waiter looks again now and then.
 """
@@ -25,18 +25,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Coroutine, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
 
-from kvserver.proto import kv_pb2
-from recipes._base.queue_rules import Exclusive, Obstacle
-from recipes._base.safe_writes import fence, finish
+from kvserver.proto import rpc_pb2
+from recipes._base.countdown import Countdown, Waiter, is_crowded, waiting_in
+from recipes._base.leased_key import LeasedKey, WakeSink
+from recipes._base.queue_rules import Exclusive, Obstacle, newest
+from recipes._base.safe_writes import finish
 from recipes.client.client import Client
 from recipes.client.clock import SessionState, now
 from recipes.client.keys import to_bytes
-from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
+from recipes.client.txn import CreateRevision, Delete, Get, Txn
+from recipes.client.types import RangeResult
+from recipes.client.watch import WatchSpec
 from recipes.errors import (
     ClientError,
     CompactedError,
@@ -50,6 +54,8 @@ from recipes.errors import (
 )
 from recipes.session import Attempts, Session
 
+T = TypeVar("T")
+
 logger = logging.getLogger(__name__)
 
 LOOK_SECONDS = 10.0
@@ -60,9 +66,6 @@ HOLDERS_SECONDS = 0.1
 
 LATE_SECONDS = 60.0
 """For how long a write whose answer was lost is expected to arrive yet: it waits in the buffers of a connection."""
-
-UNIQUE_BYTES = 6
-"""Random bytes in a contender's key: two tasks of one session have different keys."""
 
 
 def queue_prefix(name: str | bytes) -> bytes:
@@ -77,7 +80,7 @@ def queue_prefix(name: str | bytes) -> bytes:
     return raw + b"/"
 
 
-class Contender:
+class Contender(LeasedKey):
     """One place in the queue of a name.
 
     Args:
@@ -88,9 +91,7 @@ class Contender:
         turn: When it holds; when nobody is before it in the queue of the name, if None.
 
     Attributes:
-        key: The key, relative to the client's namespace.
-        token: The key's create revision; 0 before it is in the queue.
-        deleted: Whether the key was seen to be deleted.
+        owns_session: Whether the session is ended after a failure, so that a write may be cancelled half-way.
     """
 
     def __init__(
@@ -101,27 +102,27 @@ class Contender:
         value: str | bytes,
         turn: Exclusive | None = None,
     ) -> None:
-        self._client = client
-        self._session = session
-        self._value = value
-        prefix = queue_prefix(name)
-        self._turn = Exclusive(prefix) if turn is None else turn
+        self._prefix = queue_prefix(name)
+        super().__init__(client, self._prefix, session, value)
+        self._is_mutex = turn is None
+        self._turn = Exclusive(self._prefix) if turn is None else turn
         self._obstacle: Obstacle | None = None
         self._obstacle_revision = 0
         self._unknown = 0  # attempts to join whose answer was lost, and that may arrive yet
         self._entering = False
-        self._own: Subscription | None = None
+        self._writing: asyncio.Task[Any] | None = None
+        self._existed = False  # whether an attempt to leave has found the key, or may have
+        self._left_at = 0  # the revision at which the key was seen to be gone
         self._wake: asyncio.Future[None] | None = None
         self._wake_error: ClientError | None = None
-        self._on_deleted: Callable[[], None] | None = None
-        self._checking: asyncio.Task[None] | None = None
-        self.key = prefix + f"{session.lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
-        self.token = 0
-        self.deleted = False
+        self.owns_session = False
 
-    def guard(self) -> Compare:
-        """Return the condition that the key still exists: the fence for a txn."""
-        return fence(self._client, self.key, self.token)
+    async def _write(self, step: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a step that writes. If the caller is cancelled it goes on, and leaving waits for it."""
+        if self.owns_session:
+            return await step
+        self._writing = task = asyncio.get_running_loop().create_task(step)
+        return await asyncio.shield(task)
 
     # entering
 
@@ -137,21 +138,36 @@ class Contender:
             ClientError: the servers refused, or did not answer within ``seconds``.
         """
         self._entering = True
-        return await finish(self._enter(seconds))
+        holds = await self._write(self._enter(seconds))
+        self._follow(self._obstacle_revision)
+        return holds
+
+    def _first_look(self, counts: bool) -> list[Get]:
+        """Return the reads of one that arrives; the servers count a queue much faster than they sort it."""
+        return [Get(self._prefix, prefix=True, count_only=True)] if counts else self._turn.before()
+
+    def _first_obstacle(self, counts: bool, answers: Sequence[rpc_pb2.ResponseOp]) -> Obstacle | None:
+        """Return what is in the way, given the answers to :meth:`_first_look`."""
+        if counts:
+            return self._turn.behind(answers[0].response_range.count)
+        cut = len(self._client.namespace)
+        return self._turn.obstacle([RangeResult(answer.response_range, cut) for answer in answers], self.token)
 
     async def _enter(self, seconds: float | None) -> bool:
         attempts = Attempts(self._session, seconds)
-        turn = self._turn
+        turn, namespace = self._turn, self._client.namespace
+        counts = turn.stride > 0 or (self._is_mutex and is_crowded(self._client, self._prefix))
+        request = self._if_unchanged()
+        for term in turn.terms:
+            request.compare.append(term.encode(namespace))
+        for read in self._first_look(counts):
+            request.success.append(read.encode(namespace))
+        self._with_put(request).failure.add().request_range.key = self._full_key
         while True:
             self._session.check()
             try:
-                result = await self._client.txn(
-                    when=[CreateRevision(self.key) == 0, *turn.terms],
-                    then=[*turn.before(), Put(self.key, self._value, lease=self._session)],
-                    otherwise=[Get(self.key)],
-                    timeout=attempts.timeout,
-                )
-                if result.succeeded or result.range(0):
+                result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
+                if result.succeeded or result.responses[0].response_range.kvs:
                     break
                 # Only the terms are left as the reason.
                 await turn.settle(self._client, attempts.timeout)
@@ -174,15 +190,12 @@ class Contender:
                 raise
             await attempts.pause()
         if result.succeeded:
-            self.token = result.revision
-            self._obstacle = turn.obstacle([result.range(index) for index in range(len(turn.before()))], self.token)
-            self._obstacle_revision = result.revision
-            self._follow_own_key(result.revision)
+            self.token = self._obstacle_revision = result.header.revision
+            self._obstacle = self._first_obstacle(counts, result.responses[:-1])
             return self._obstacle is None
         # An earlier attempt, whose answer was lost, has made the key; others may wait behind it already.
         self._unknown -= 1
-        self.token = result.range(0)[0].create_revision
-        self._follow_own_key(result.revision)
+        self.token = result.responses[0].response_range.kvs[0].create_revision
         self._obstacle, self._obstacle_revision = await self._look()
         return False
 
@@ -192,7 +205,9 @@ class Contender:
         Return whether that was so. Nobody else ever waits for a failed attempt.
         """
         self._entering = True
-        return await finish(self._enter_if_free())
+        if holds := await self._write(self._enter_if_free()):
+            self._follow(self.token)
+        return holds
 
     async def _enter_if_free(self) -> bool:
         attempts = Attempts(self._session)
@@ -202,15 +217,10 @@ class Contender:
             self._session.check()
             try:
                 # Nobody came since the revision at which it was seen to be free; at first, nobody at all.
-                result = await self._client.txn(
-                    when=[
-                        *(CreateRevision(prefix, prefix=True) < revision + 1 for prefix in turn.rivals),
-                        *turn.terms,
-                    ],
-                    then=[Put(self.key, self._value, lease=self._session)],
-                    otherwise=turn.before(),
-                    timeout=attempts.timeout,
-                )
+                nobody = [CreateRevision(prefix, prefix=True) < revision + 1 for prefix in turn.rivals]
+                txn = Txn(when=[*nobody, *turn.terms], otherwise=self._first_look(turn.stride > 0))
+                request = self._with_put(txn.message(self._client.namespace))
+                result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
             except LeaseNotFoundError:
@@ -222,13 +232,12 @@ class Contender:
                 self._entering = may_have_written(error)
                 raise
             if result.succeeded:
-                self.token = result.revision
-                self._follow_own_key(result.revision)
+                self.token = result.header.revision
                 return True
-            if turn.obstacle([result.range(index) for index in range(len(result.responses))], 0) is not None:
+            if self._first_obstacle(turn.stride > 0, result.responses) is not None:
                 self._entering = False
                 return False
-            revision = result.revision
+            revision = result.header.revision
 
     # waiting
 
@@ -240,13 +249,55 @@ class Contender:
         """
         self._session.add_listener(self._session_changed)
         try:
-            while self._obstacle is not None:
-                await self._until_gone(self._obstacle, self._obstacle_revision)
-                self._obstacle, self._obstacle_revision = await self._look()
+            with waiting_in(self._client, self._prefix, LOOK_SECONDS) as countdown:
+                counted = await self._wait(countdown)
             if self._turn.announces:
-                await finish(self._announce())
+                self._obstacle_revision = await self._announce()
+            elif counted:
+                self._obstacle_revision = await self.confirm()
+                if self.deleted or self._session.state is SessionState.LOST:
+                    raise self._lost("its key was deleted while it waited")
+            self._follow(self._obstacle_revision)
         finally:
             self._session.remove_listener(self._session_changed)
+
+    async def _wait(self, countdown: Countdown) -> bool:
+        """Wait for the turn; return whether it was counted, so that no read has shown that the key still exists."""
+        stride = self._turn.stride
+        while (obstacle := self._obstacle) is not None:
+            counts = obstacle.departures > 0 and (not stride or countdown.pays(obstacle.departures, stride))
+            if counts:
+                if await self._count(countdown, obstacle.departures):
+                    return True
+            elif (watched := await self._landmark() if obstacle.departures else obstacle) is not None:
+                self._follow(self._obstacle_revision)
+                await self._until_gone(watched, self._obstacle_revision)
+            self._obstacle, self._obstacle_revision = await self._look()
+            if counts and self._obstacle is None:
+                countdown.doubt()
+        return False
+
+    async def _count(self, countdown: Countdown, departures: int) -> bool:
+        """Return True when so many of those before have left, False when there is a reason to look."""
+        self._unfollow()  # the countdown sees this key go too
+        waiter = Waiter(self.token, departures, self._obstacle_revision, self._woken)
+        self._expect_waking()
+        countdown.add(waiter)
+        try:
+            await self._sleep()
+        finally:
+            countdown.remove(waiter)
+        return waiter.departures <= 0
+
+    async def _landmark(self) -> Obstacle | None:
+        """Return the waiter that stood a stride before this one when it joined; None if the servers cannot tell now."""
+        read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
+        try:
+            result = await self._client.txn(when=[self.guard()], then=[read], timeout=Attempts(self._session).timeout)
+        except (CompactedError, UnavailableError, DeadlineExceededError) as error:
+            logger.info("%s: %s; looking at the queue", self.key, error)
+            return None
+        return Obstacle(result.range(0)[-1].raw_key, puts=True) if result else None
 
     async def _look(self) -> tuple[Obstacle | None, int]:
         """Return what is in the way, and as of which revision; the same read proves that this key exists."""
@@ -269,17 +320,13 @@ class Contender:
             before = [result.range(index) for index in range(len(result.responses))]
             return self._turn.obstacle(before, self.token), result.revision
 
-    async def _announce(self) -> None:
-        """Write this contender's key anew: the next in line then looks whether its turn has come too."""
+    async def _announce(self) -> int:
+        """Write this contender's key anew, which wakes who sleeps behind it; return the revision."""
         attempts = Attempts(self._session)
         while True:
             self._session.check()
             try:
-                result = await self._client.txn(
-                    when=[CreateRevision(self.key) == self.token],
-                    then=[Put(self.key, self._value, lease=self._session)],
-                    timeout=attempts.timeout,
-                )
+                result = await self._client.rpc.kv.txn(self._with_put(self._if_unchanged()), timeout=attempts.timeout)
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
             except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
@@ -288,21 +335,30 @@ class Contender:
                 continue
             if not result.succeeded:
                 raise self._lost("its key was deleted while it waited")
-            return
+            return result.header.revision
 
     async def _until_gone(self, obstacle: Obstacle, revision: int) -> None:
-        wake = self._wake = asyncio.get_running_loop().create_future()
-        self._wake_error = None
+        self._expect_waking()
         key = self._client.namespace + obstacle.key
         end = obstacle.range_end and self._client.namespace + obstacle.range_end
         spec = WatchSpec(key, end, puts=obstacle.puts)
-        subscription = self._client._core.watches.add(spec, _WakeSink(self._woken), start_revision=revision + 1)
+        subscription = self._client._core.watches.add(spec, WakeSink(self._woken), start_revision=revision + 1)
+        look = asyncio.get_running_loop().call_later(LOOK_SECONDS * random.uniform(0.5, 1), self._woken, None)
         try:
-            if not self.deleted and self._session.state is not SessionState.LOST:
-                await asyncio.wait({wake}, timeout=LOOK_SECONDS * random.uniform(0.5, 1))
+            await self._sleep()
         finally:
+            look.cancel()
             subscription.close()
-            self._wake = None
+
+    def _expect_waking(self) -> None:
+        self._wake = asyncio.get_running_loop().create_future()
+        self._wake_error = None
+
+    async def _sleep(self) -> None:
+        """Return once :meth:`_woken` was called since :meth:`_expect_waking`."""
+        assert self._wake is not None
+        if not self.deleted and self._session.state is not SessionState.LOST:
+            await self._wake
         if self._wake_error is not None:
             raise self._wake_error
 
@@ -312,6 +368,10 @@ class Contender:
             if error is not None and not isinstance(error, CompactedError):
                 self._wake_error = error
             self._wake.set_result(None)
+
+    def _own_key_gone(self) -> None:
+        self._woken(None)
+        super()._own_key_gone()
 
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
@@ -325,60 +385,6 @@ class Contender:
         found = [item for index in range(len(reads)) for item in result.range(index)]
         return [item.text for item in sorted(found, key=lambda item: item.create_revision)[:limit]]
 
-    # the own key
-
-    def _follow_own_key(self, revision: int) -> None:
-        spec = WatchSpec(self._client.namespace + self.key, puts=False)
-        self._own = self._client._core.watches.add(spec, _WakeSink(self._own_key_event), start_revision=revision + 1)
-
-    def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Have ``callback()`` called once when somebody else deletes the key, or its lease ends."""
-        self._on_deleted = callback
-        if self.deleted:
-            callback()
-
-    def _own_key_event(self, error: ClientError | None) -> None:
-        if error is None:
-            self._own_key_gone()
-        elif isinstance(error, CompactedError) and self._checking is None:
-            self._checking = asyncio.get_running_loop().create_task(self._check_own_key())
-
-    async def _check_own_key(self) -> None:
-        """Look, then watch from there: the watch of this contender's key was compacted away."""
-        try:
-            revision = await self.confirm()
-            if revision and not self.deleted and self._own is not None:
-                self._follow_own_key(revision)
-        finally:
-            self._checking = None
-
-    async def confirm(self) -> int:
-        """Read whether the key is still there, since its watch may lag behind; afterwards ``deleted`` is right.
-
-        Outages are waited out. Return the revision of the reading, 0 when the session ended before.
-        """
-        attempts = Attempts(self._session)
-        while self._session.state is not SessionState.LOST:
-            try:
-                result = await self._client.range(self.key, keys_only=True, timeout=attempts.timeout)
-            except (UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; trying again", self.key, error)
-                await attempts.pause()
-                continue
-            if result.first is None or result.first.create_revision != self.token:
-                self._own_key_gone()
-            return result.revision
-        return 0
-
-    def _own_key_gone(self) -> None:
-        self.deleted = True
-        if self._own is not None:  # the key never comes back, and who lost it may never release it
-            self._own.close()
-        self._woken(None)
-        if self._on_deleted is not None:
-            callback, self._on_deleted = self._on_deleted, None
-            callback()
-
     # leaving
 
     async def leave(self) -> bool:
@@ -386,7 +392,7 @@ class Contender:
 
         Runs to its end despite cancellation. Gives up when the session's ttl has passed, since then the lease is gone.
         """
-        self._stop_following()
+        self.stop_following()
         return await finish(self._leave())
 
     async def abandon(self, *, end_session: bool) -> None:
@@ -397,32 +403,54 @@ class Contender:
         Args:
             end_session: End the session anyway; its lease takes the key along.
         """
-        self._stop_following()
+        self.stop_following()
         if end_session:
             await self._session.close()
         elif self._entering:
             await finish(self._leave())
 
+    async def leave_at_once(self, seconds: float) -> bool:
+        """Make one attempt to leave; return whether the key was there and is gone for good.
+
+        Otherwise, and after a cancellation, :meth:`leave` has to follow.
+        """
+        seconds = min(seconds, self._session.remaining)
+        if self._unknown or seconds <= 0:
+            return False
+        try:
+            await self._delete(seconds)
+        except (ClientError, RuntimeError) as error:
+            logger.info("%s: %s; trying again", self.key, error)
+            return False
+        self.deleted = not self._existed
+        return self._existed
+
+    async def _delete(self, timeout: float) -> None:
+        try:
+            result = await self._client.rpc.kv.txn(self._deletion(), timeout=timeout)
+        except OutcomeUnknownError:
+            self._existed = True  # cannot be known any more; repeating is harmless, the condition names this very key
+            raise
+        self._existed |= result.succeeded
+        self._left_at = result.header.revision
+
     async def _leave(self) -> bool:
-        condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
+        if self._writing is not None and not self._writing.done():
+            await asyncio.gather(self._writing, return_exceptions=True)  # it notes what there is to take back
         attempts = Attempts(self._session)
-        existed = False
-        while self._session.state is not SessionState.LOST:
+        while self._entering and not self._left_at and self._session.state is not SessionState.LOST:
             try:
-                result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
-            except OutcomeUnknownError:
-                existed = True  # cannot be known any more; repeating is harmless, the condition names this very key
-            except (UnavailableError, DeadlineExceededError):
-                pass
+                await self._delete(attempts.timeout)
+            except (OutcomeUnknownError, UnavailableError, DeadlineExceededError):
+                await attempts.pause()
             except (ClientError, RuntimeError) as error:
                 logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
                 await self._session.close()
             else:
                 if self._unknown:
-                    late = asyncio.get_running_loop().create_task(self._remove_late(result.revision))
+                    late = asyncio.get_running_loop().create_task(self._remove_late(self._left_at))
                     self._client._core.unfinished.adopt(late, idle=True)
-                return existed or result.succeeded
-            await attempts.pause()
+        existed, self._existed = self._existed, False
         return existed
 
     async def _remove_late(self, revision: int) -> None:
@@ -445,14 +473,6 @@ class Contender:
         finally:
             self._session.remove_listener(self._session_changed)
 
-    def _stop_following(self) -> None:
-        self._on_deleted = None
-        own, self._own = self._own, None
-        if own is not None:
-            own.close()
-        if self._checking is not None:
-            self._checking.cancel()
-
     def _lease_gone(self) -> SessionLostError:
         self._session.probe()
         return self._lost("its lease expired or was revoked")
@@ -461,19 +481,3 @@ class Contender:
         if self._session.state is SessionState.LOST:
             return self._session.lost_error()
         return SessionLostError(f"{self.key.decode(errors='replace')} lost its place: {reason}")
-
-
-class _WakeSink(WatchSink):
-    """A watch that calls ``callback(None)`` at each event, or ``callback(error)`` at its end."""
-
-    __slots__ = ("_callback",)
-
-    def __init__(self, callback: Callable[[ClientError | None], None]) -> None:
-        self._callback = callback
-
-    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
-        if events:
-            self._callback(None)
-
-    def on_failed(self, error: ClientError) -> None:
-        self._callback(error)

@@ -47,6 +47,12 @@ def in_a_hurry(hurry: bool = True) -> Iterator[None]:
         hurried.reset(token)
 
 
+def is_hurried() -> bool:
+    """Return whether the caller's time has passed."""
+    caller = asyncio.current_task()
+    return hurried.get() or (caller is not None and caller.cancelling() > 0)
+
+
 async def opening(
     client: Client, work: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, object]] | None = None
 ) -> T:
@@ -82,7 +88,7 @@ async def _take_back(task: asyncio.Task[T], undo: Callable[[T], Coroutine[Any, A
         await undo(task.result())
 
 
-async def closing(client: Client, work: Coroutine[Any, Any, T]) -> T | None:
+async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: float | None = None) -> T | None:
     """Run ``work``, which gives up or closes something, to its end, but do not keep the caller waiting for ever.
 
     The caller waits for as long as the client's timeout; if it is being cancelled, :data:`CLEANUP_SECONDS`. What is not
@@ -91,6 +97,7 @@ async def closing(client: Client, work: Coroutine[Any, Any, T]) -> T | None:
     Args:
         client: Whose work it is.
         work: What to do. It is not cancelled with the caller.
+        seconds: What is left of the client's timeout, if the caller has used some of it.
 
     Returns:
         The result of ``work``; None when it goes on in the background, or cannot begin any more.
@@ -101,9 +108,10 @@ async def closing(client: Client, work: Coroutine[Any, Any, T]) -> T | None:
         work.close()  # the client or the loop ends: nothing new is begun
         return None
     task = _start(work, "recipes-closing")
-    hurry = hurried.get() or is_cancelled
+    if seconds is None:
+        seconds = client._core.config.timeout_seconds
     try:
-        await asyncio.wait({task}, timeout=CLEANUP_SECONDS if hurry else client._core.config.timeout_seconds)
+        await asyncio.wait({task}, timeout=CLEANUP_SECONDS if is_hurried() else seconds)
     except asyncio.CancelledError:
         await _leave(client, task)
         raise

@@ -5,11 +5,12 @@ read-write lock and a semaphore differ only in how the keys *before* one's own d
 
 - :class:`Exclusive` holds when none of its rivals is before, and waits for the deletion of the nearest: every contender
   for a lock or the writing side, only the writers for the reading side;
-- :class:`Permits` holds when fewer than n are before. The first in line waits for any deletion; those behind it wait
-  for a change of the key just before their own, which a holder that had to wait makes when its turn comes;
+- :class:`Permits` holds when fewer than n are before. Those near the front count who leaves
+  (:mod:`recipes._base.countdown`); those far behind sleep until a key some places before their own changes: a holder
+  that had to wait writes its key anew when its turn comes;
 - :class:`Admission`, of a double barrier, holds when a group that includes it was admitted, and waits for that.
 
-So a release wakes those whose turn it is, and one more at most.
+So a release wakes those whose turn it is, and is told to a few more.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ from recipes.client.txn import Compare, Get, Put, Value, Version
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import OutcomeUnknownError, SizeConflictError
 
+STRIDE_MAX = 16
+"""So many waiters of different clients can get their permits at once; as many clients are told of each release."""
+
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
@@ -32,11 +36,13 @@ class Obstacle:
         key: A key, or the start of a range, relative to the client's namespace.
         range_end: The end of the range; empty for a single key.
         puts: Whether a write counts too, not only a deletion.
+        departures: If not 0, the range is the queue, and so many of those before the contender have to leave it.
     """
 
     key: bytes
     range_end: bytes = b""
     puts: bool = False
+    departures: int = 0
 
 
 class Exclusive:
@@ -46,12 +52,14 @@ class Exclusive:
         rivals: Prefixes of the rivals' keys.
 
     Attributes:
-        places: How many hold at a time, as far as a message is concerned.
+        places: How many hold at a time.
+        stride: How many waiters at the front count who leaves, instead of watching one key.
         announces: Whether a contender that waited writes its key anew when it holds, for those behind it.
         terms: Conditions under which one may join at all.
     """
 
     places = 1
+    stride = 0
     announces = False
     terms: tuple[Compare, ...] = ()
 
@@ -71,6 +79,12 @@ class Exclusive:
         """
         nearest = max((item for found in before for item in found), key=_created, default=None)
         return None if nearest is None else Obstacle(nearest.raw_key)
+
+    def behind(self, count: int) -> Obstacle | None:
+        """Return what to wait for when so many are before, in a queue where nothing but their number matters."""
+        if count < self.places:
+            return None
+        return Obstacle(self.rivals[0], prefix_end(self.rivals[0]), departures=count - self.places + 1)
 
     async def settle(self, client: Client, timeout: float) -> None:
         """Make the terms hold, or raise because others have agreed on different ones."""
@@ -108,17 +122,16 @@ class Permits(Agreed):
     def __init__(self, prefix: bytes, size: int, size_key: bytes, what: str) -> None:
         super().__init__(prefix, size, size_key, what)
         self.places = size
+        self.stride = min(size, STRIDE_MAX)
 
     def before(self, revision: int = 0) -> list[Get]:
-        return [newest(self.rivals[0], revision, self._size + 1)]
+        return [newest(self.rivals[0], revision, self._size + self.stride)]
 
     def obstacle(self, before: Sequence[RangeResult], token: int) -> Obstacle | None:
         (found,) = before
-        if len(found) < self._size:
-            return None
-        if len(found) == self._size:
-            return Obstacle(self.rivals[0], prefix_end(self.rivals[0]))
-        return Obstacle(found[0].raw_key, puts=True)
+        if len(found) < self._size + self.stride:
+            return self.behind(len(found))
+        return Obstacle(found[self.stride - 1].raw_key, puts=True)
 
 
 class Admission(Agreed):

@@ -13,6 +13,7 @@ from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.keepalive import KeepaliveHub, background_hub
 from recipes.client.rpc import Rpc
 from recipes.client.settings import ChannelConfig
+from recipes.client.spare_leases import SpareLeases
 from recipes.client.unfinished import Unfinished
 from recipes.client.watch import WatchHub
 
@@ -32,13 +33,14 @@ class Core:
         self.unfinished = Unfinished()
         self._loop_keepalives: KeepaliveHub | None = None
         self._thread_keepalives: KeepaliveHub | None = None
+        self._spare_leases: SpareLeases | None = None
         tell_after_fork(self)
 
     def after_fork(self) -> None:
         """Begin anew in a forked child; channel and watches do so themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
         self.unfinished = Unfinished()
-        self._loop_keepalives = self._thread_keepalives = None
+        self._loop_keepalives = self._thread_keepalives = self._spare_leases = None
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:
         """Have ``resume()`` called on the client's new loop in a forked child; for use in ``after_fork()`` of views.
@@ -61,6 +63,12 @@ class Core:
             self._loop_keepalives = KeepaliveHub(Channel(self.config))
         return self._loop_keepalives
 
+    def spare_leases(self) -> SpareLeases:
+        """Return the leases that are kept for the next locks."""
+        if self._spare_leases is None:
+            self._spare_leases = SpareLeases(self.keepalives(own_thread=True))
+        return self._spare_leases
+
     async def close(self) -> None:
         """Close the connections and end the watches; sessions that are still open are left to expire.
 
@@ -80,6 +88,8 @@ class Core:
 
     async def _close(self) -> None:
         """Close everything; if the loop ends meanwhile, each cancellation cuts one wait short."""
+        if self._spare_leases is not None:
+            self._spare_leases.close()
         hubs = [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
         try:
             await asyncio.gather(self.unfinished.close(), *(hub.close() for hub in hubs))

@@ -31,11 +31,17 @@ LeaseLike: TypeAlias = int | HasLease
 """A lease id, or something that has one."""
 
 
+unnamed_leases: set[int] = set()
+"""Leases of locks that the program has neither asked for nor used: it cannot have attached a key to them."""
+
+
 def lease_id_of(lease: LeaseLike | None) -> int:
     """Return the id of a lease, 0 for none."""
     if lease is None:
         return 0
-    return lease if isinstance(lease, int) else lease.lease_id
+    lease_id = lease if isinstance(lease, int) else lease.lease_id
+    unnamed_leases.discard(lease_id)
+    return lease_id
 
 
 class KeyValue:

@@ -31,8 +31,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
+from recipes._base.callers import caller
 from recipes._base.functions import ABANDONED, ask, check_plain, perform_blocking
-from recipes._base.holding import caller
 from recipes._base.in_time import in_a_hurry
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
@@ -413,7 +413,7 @@ def _close_soon(items: AsyncIterator[object]) -> None:
 
 
 class Event:
-    """Something that happens once, such as a loss: ask whether it has, or wait for it."""
+    """Something that happens once, such as a loss: ask whether it has, or wait for it. True once it has."""
 
     def __init__(self, inner: asyncio.Event) -> None:
         self._inner = inner
@@ -421,6 +421,9 @@ class Event:
     def is_set(self) -> bool:
         """Return whether it has happened. A signal's handler may ask, too."""
         return self._inner.is_set()
+
+    def __bool__(self) -> bool:
+        return self.is_set()
 
     def wait(self, timeout: float | timedelta | None = None) -> bool:
         """Wait until it happens.

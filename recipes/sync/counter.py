@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, answering, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
 
     from recipes.client.txn import Operation
     from recipes.sync.client import Client
@@ -38,11 +39,11 @@ class Counter(Face):
         """The counter's key, below the client's namespace."""
         return self._inner.name
 
-    def get(self, *, timeout: float | None = None) -> int:
+    def get(self, *, timeout: float | timedelta | None = None) -> int:
         """Return the number."""
         return run(self._inner.get(timeout=timeout))
 
-    def add(self, delta: int = 1, *, timeout: float | None = None) -> int:
+    def add(self, delta: int = 1, *, timeout: float | timedelta | None = None) -> int:
         """Add to the number; return the sum.
 
         Args:
@@ -55,7 +56,7 @@ class Counter(Face):
         """
         return run(self._inner.add(delta, timeout=timeout))
 
-    def set(self, value: int, *, timeout: float | None = None) -> None:
+    def set(self, value: int, *, timeout: float | timedelta | None = None) -> None:
         """Set the number, whatever it was.
 
         Raises:
@@ -68,7 +69,7 @@ class Counter(Face):
         compute: Callable[[int | None], int],
         *,
         along: Callable[[int], Sequence[Operation]] = lambda _: (),
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Replace the number by what ``compute`` makes of it, once.
 

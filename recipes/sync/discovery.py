@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, Within, answering, call, enter, inner_clie
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+    from datetime import timedelta
     from pathlib import Path
     from types import TracebackType
 
@@ -133,7 +134,7 @@ class Discovery(Face):
         call(self._inner.report, instance, failed=failed)
 
     def wait_for(
-        self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | None = None
+        self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | timedelta | None = None
     ) -> Discovery:
         """Wait until a condition holds, looking at each change.
 

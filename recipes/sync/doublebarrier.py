@@ -8,6 +8,7 @@ from recipes import doublebarrier as source
 from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes._base.holding import OnLost
@@ -95,11 +96,11 @@ class DoubleBarrier(Face):
         name: str | bytes,
         members: int,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._inner = call(
             source.DoubleBarrier,
@@ -123,7 +124,7 @@ class DoubleBarrier(Face):
         """How many begin together; the same for all, who are refused otherwise."""
         return self._inner.members
 
-    def enter(self, *, timeout: float | None = None) -> Participation:
+    def enter(self, *, timeout: float | timedelta | None = None) -> Participation:
         """Wait until the group is complete.
 
         Args:
@@ -137,7 +138,7 @@ class DoubleBarrier(Face):
         """
         return cast("Participation", self._wrap(run(self._inner.enter(timeout=timeout))))
 
-    def leave(self, *, timeout: float | None = None) -> bool:
+    def leave(self, *, timeout: float | timedelta | None = None) -> bool:
         """Wait until everybody of the group has left, or died. However the call ends, this member's place is given up.
 
         Args:

@@ -8,6 +8,7 @@ from recipes import election as source
 from recipes.sync.bridge import Event, Face, Stream, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes._base.holding import OnLost
@@ -109,7 +110,7 @@ class Election(Face):
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
     ) -> None:
@@ -127,7 +128,7 @@ class Election(Face):
         """What is led, below the client's namespace."""
         return self._inner.name
 
-    def campaign(self, value: str | bytes | None = None, *, timeout: float | None = None) -> Leadership:
+    def campaign(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
         """Stand for election and wait to be elected.
 
         Args:
@@ -141,14 +142,14 @@ class Election(Face):
         """
         return cast("Leadership", self._wrap(run(self._inner.campaign(value, timeout=timeout))))
 
-    def lead(self, value: str | bytes | None = None, *, timeout: float | None = None) -> LeadContext:
+    def lead(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
         On loss :class:`~recipes.errors.SessionLostError` is raised at the end of the body, unless ``on_lost="event"``.
         """
         return cast("LeadContext", self._wrap(call(self._inner.lead, value, timeout=timeout)))
 
-    def leader(self, *, timeout: float | None = None) -> Leader | None:
+    def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return who leads now, None when nobody does."""
         return run(self._inner.leader(timeout=timeout))
 

@@ -8,6 +8,7 @@ from recipes import lock as source
 from recipes.sync.bridge import Event, Face, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
@@ -100,11 +101,11 @@ class Lock(Face):
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         reentrant: bool = False,
     ) -> None:
         self._inner = source.Lock(
@@ -123,11 +124,11 @@ class Lock(Face):
         """What is locked, below the client's namespace."""
         return self._inner.name
 
-    def holder(self, *, timeout: float | None = None) -> KeyValue | None:
+    def holder(self, *, timeout: float | timedelta | None = None) -> KeyValue | None:
         """Return the key of who holds the lock now, whoever that is; its value is the owner's text, None when free."""
         return run(self._inner.holder(timeout=timeout))
 
-    def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they will get the lock."""
         return run(self._inner.waiters(timeout=timeout))
 
@@ -140,9 +141,13 @@ class Lock(Face):
     def acquire(self, blocking: Literal[False, 0]) -> HeldLock | None: ...  # type: ignore[overload-overlap]
 
     @overload
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLock: ...
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLock: ...
 
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLock | None:
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLock | None:
         """Acquire, first come, first served: wait in line until it is the caller's turn.
 
         Args:

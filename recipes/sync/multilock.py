@@ -9,6 +9,7 @@ from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, r
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
@@ -99,11 +100,11 @@ class MultiLock(Face):
         client: Client,
         names: Iterable[str | bytes],
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._inner = source.MultiLock(
             inner_client(client),
@@ -124,9 +125,13 @@ class MultiLock(Face):
     def acquire(self, blocking: Literal[False, 0]) -> HeldLocks | None: ...  # type: ignore[overload-overlap]
 
     @overload
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLocks: ...
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLocks: ...
 
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLocks | None:
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLocks | None:
         """Acquire, first come, first served: wait in line until it is the caller's turn.
 
         Args:

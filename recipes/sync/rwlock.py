@@ -8,6 +8,7 @@ from recipes import rwlock as source
 from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
@@ -50,11 +51,11 @@ class RWLock(Face):
         client: Client,
         name: str | bytes,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._inner = source.RWLock(
             inner_client(client),
@@ -79,15 +80,15 @@ class RWLock(Face):
         """Return a new lock for writing: held alone."""
         return cast("ReadWriteSide", self._wrap(call(self._inner.write_lock)))
 
-    def holders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that hold it now, readers or one writer; their values are the owners' texts."""
         return run(self._inner.holders(timeout=timeout))
 
-    def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they came."""
         return run(self._inner.waiters(timeout=timeout))
 
-    def contenders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
         return run(self._inner.contenders(timeout=timeout))
 
@@ -106,9 +107,13 @@ class ReadWriteSide(Face):
     def acquire(self, blocking: Literal[False, 0]) -> HeldLock | None: ...  # type: ignore[overload-overlap]
 
     @overload
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLock: ...
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLock: ...
 
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldLock | None:
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldLock | None:
         """Acquire, first come, first served: wait in line until it is the caller's turn.
 
         Args:

@@ -8,6 +8,7 @@ from recipes import semaphore as source
 from recipes.sync.bridge import Event, Face, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
@@ -96,11 +97,11 @@ class Semaphore(Face):
         name: str | bytes,
         permits: int,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         session: Session | None = None,
         on_lost: OnLost = "cancel",
         owner: str | bytes | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         self._inner = source.Semaphore(
             inner_client(client),
@@ -123,11 +124,11 @@ class Semaphore(Face):
         """How many hold at a time; the same for all users, who are refused otherwise."""
         return self._inner.permits
 
-    def holders(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that hold a permit now; their values are the owners' texts."""
         return run(self._inner.holders(timeout=timeout))
 
-    def waiters(self, *, timeout: float | None = None) -> list[KeyValue]:
+    def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they will get a permit."""
         return run(self._inner.waiters(timeout=timeout))
 
@@ -140,9 +141,13 @@ class Semaphore(Face):
     def acquire(self, blocking: Literal[False, 0]) -> HeldPermit | None: ...  # type: ignore[overload-overlap]
 
     @overload
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldPermit: ...
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldPermit: ...
 
-    def acquire(self, blocking: bool | float | None = True, timeout: float | None = None) -> HeldPermit | None:
+    def acquire(
+        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
+    ) -> HeldPermit | None:
         """Acquire, first come, first served: wait in line until it is the caller's turn.
 
         Args:

@@ -9,6 +9,7 @@ from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, r
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.client.clock import SessionState
@@ -35,7 +36,7 @@ class Session(Face):
 
     _inner: source.Session
 
-    def __init__(self, client: Client, *, ttl: int = 10, tied_to_loop: bool = False) -> None:
+    def __init__(self, client: Client, *, ttl: int | timedelta = 10, tied_to_loop: bool = False) -> None:
         self._inner = call(source.Session, inner_client(client), ttl=ttl, tied_to_loop=tied_to_loop)
 
     @property
@@ -88,18 +89,18 @@ class Session(Face):
         """Return an error that says why the session is lost."""
         return self._inner.lost_error()
 
-    def add_listener(self, listener: Callable[[SessionState], None]) -> None:
+    def add_listener(self, listener: Callable[[SessionState], object]) -> None:
         """Have ``listener(state)`` called at each change of state.
 
-        It must not block; it may start threads.
+        It must not block; an ``def`` is run as a thread.
         """
         call(self._inner.add_listener, telling(listener))
 
-    def remove_listener(self, listener: Callable[[SessionState], None]) -> None:
+    def remove_listener(self, listener: Callable[[SessionState], object]) -> None:
         """Stop calling a listener."""
         call(self._inner.remove_listener, telling(listener))
 
-    def open(self, *, timeout: float | None = None) -> Session:
+    def open(self, *, timeout: float | timedelta | None = None) -> Session:
         """Grant the lease and begin to keep it alive. Cancelling leaves no lease behind.
 
         Args:

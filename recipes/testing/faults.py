@@ -6,6 +6,7 @@ import asyncio
 
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
+from recipes.client.types import unnamed_leases
 from recipes.errors import LeaseNotFoundError
 from recipes.session import Session
 
@@ -34,6 +35,7 @@ def pause_session(session: Session) -> None:
     Its local clock runs on, as a stopped process's does.
     """
     if session._keeper is not None:
+        unnamed_leases.discard(session._keeper.lease_id)  # no later lock is to get a lease that nobody renews
         session._hub().remove(session._keeper)
 
 

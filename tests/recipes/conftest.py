@@ -19,6 +19,7 @@ import pytest_asyncio
 
 from recipes import Client
 from recipes.testing import EmbeddedNode
+from tests.recipes.leases import in_use
 from tests.released.checkout import FIRST, checkout
 from tests.support.etcd import ETCDCTL, GenuineEtcd, newest
 from tests.support.grpcproxy import GrpcProxy
@@ -104,11 +105,11 @@ def namespace() -> str:
 async def kv(endpoint: str, namespace: str) -> AsyncIterator[Client]:
     """A client in the test's namespace. No lease of the test may be left behind."""
     async with Client(endpoint, namespace=namespace, timeout=30) as client:
-        before = set(await client.leases())
+        before = in_use(await client.leases())
         yield client
         async with asyncio.timeout(30):
             # Revocations in the background may be on their way, and only the server knows.
-            while left := set(await client.leases()) - before:  # noqa: ASYNC110
+            while left := in_use(await client.leases()) - before:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         assert not left
 

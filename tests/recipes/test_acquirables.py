@@ -24,13 +24,14 @@ from recipes import (
     SessionLostError,
 )
 from recipes._base.contender import Contender
-from recipes._base.holding import Acquirable, Held, HeldObject
-from recipes._base.queue_rules import Obstacle
+from recipes._base.holding import Held, HeldObject
+from recipes.acquirable import Acquirable
 from recipes.client.channel import Channel
 from recipes.client.txn import Compare
 from recipes.testing import expire_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -101,13 +102,13 @@ async def keys(kv: Client) -> list[str]:
 def waits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Set whenever a contender begins to wait for another."""
     event = asyncio.Event()
-    until_gone = Contender._until_gone
+    sleep = Contender._sleep
 
-    async def note(self: Contender, obstacle: Obstacle, revision: int) -> None:
+    async def note(self: Contender) -> None:
         event.set()
-        await until_gone(self, obstacle, revision)
+        await sleep(self)
 
-    monkeypatch.setattr(Contender, "_until_gone", note)
+    monkeypatch.setattr(Contender, "_sleep", note)
     return event
 
 
@@ -163,7 +164,7 @@ async def test_who_acquires_within_wait_for_is_told_that_it_would_wait_for_itsel
 async def test_cancelled_at_every_await_of_acquire(
     kv: Client, kind: Kind, moment: Moment, contended: bool, shared: bool, waits: asyncio.Event
 ) -> None:
-    base = set(await kv.leases())
+    base = in_use(await kv.leases())
     session = await Session(kv, ttl=60).open() if shared else None
     if session is not None:
         base.add(session.lease_id)
@@ -178,7 +179,7 @@ async def test_cancelled_at_every_await_of_acquire(
         if contended:
             await rival.end()
         assert await keys(kv) == [], f"await {number}: {outcome}"
-        assert set(await kv.leases()) == base, f"await {number}: {outcome}"
+        assert in_use(await kv.leases()) == base, f"await {number}: {outcome}"
         assert not kv._core.watches._subscriptions
         if contended:
             await rival.hold()
@@ -201,7 +202,7 @@ async def test_cancelled_at_every_await_of_acquire(
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
 async def test_cancelled_at_every_await_of_release(kv: Client, kind: Kind, moment: Moment, shared: bool) -> None:
     session = await Session(kv, ttl=60).open() if shared else None
-    base = set(await kv.leases())
+    base = in_use(await kv.leases())
     number = 0
     while True:
         number += 1
@@ -214,7 +215,7 @@ async def test_cancelled_at_every_await_of_release(kv: Client, kind: Kind, momen
 
         await asyncio.wait({asyncio.ensure_future(run())})
         assert await keys(kv) == [], f"await {number}"
-        assert set(await kv.leases()) == base, f"await {number}"
+        assert in_use(await kv.leases()) == base, f"await {number}"
         if not cancelling.hit:
             break
     assert number > 1

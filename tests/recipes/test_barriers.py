@@ -22,6 +22,7 @@ from recipes._base import wait_until
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -248,7 +249,7 @@ async def test_a_session_that_ends_while_waiting(kv: Client) -> None:
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 async def test_cancelled_at_every_await_of_enter_and_leave(kv: Client, moment: Moment) -> None:
-    base = set(await kv.leases())
+    base = in_use(await kv.leases())
     others: list[asyncio.Task[None]] = []
 
     async def take_part() -> None:
@@ -265,7 +266,7 @@ async def test_cancelled_at_every_await_of_enter_and_leave(kv: Client, moment: M
             others[-1].cancel()
         await asyncio.wait({others[-1]})
         assert not await kv.range("run/members/", prefix=True), f"await {number}: {outcome}"
-        assert set(await kv.leases()) == base, f"await {number}: {outcome}"
+        assert in_use(await kv.leases()) == base, f"await {number}: {outcome}"
 
     async def done(_: None) -> None:
         pass

@@ -21,6 +21,7 @@ from recipes import (
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -196,14 +197,14 @@ async def test_observe_relists_after_compaction(endpoint: str, namespace: str, c
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) -> None:
-    before = set(await kv.leases())
+    before = in_use(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Leadership]:
         return Election(kv, NAME, ttl=30).campaign("x")
 
     async def check(number: int, outcome: str) -> None:
         assert not await kv.range(NAME, prefix=True), f"await {number}: {outcome}"
-        assert set(await kv.leases()) == before, f"await {number}: {outcome}"
+        assert in_use(await kv.leases()) == before, f"await {number}: {outcome}"
 
     async def resign(leadership: Leadership) -> None:
         await leadership.resign()
@@ -212,7 +213,7 @@ async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) 
 
 
 async def test_together_with_etcdctl_elect(kv: Client, endpoint: str, namespace: str, etcdctl: str) -> None:
-    before = set(await kv.leases())
+    before = in_use(await kv.leases())
     ours = await Election(kv, NAME).campaign("ours")
     command = (etcdctl, "--endpoints", endpoint, "elect")
     listening = await asyncio.create_subprocess_exec(*command, "--listen", namespace + NAME, stdout=subprocess.PIPE)
@@ -240,7 +241,7 @@ async def test_together_with_etcdctl_elect(kv: Client, endpoint: str, namespace:
     listening.terminate()
     await theirs.wait()
     await listening.wait()
-    for lease in set(await kv.leases()) - before:
+    for lease in in_use(await kv.leases()) - before:
         await kv.revoke_lease(lease)
 
 

@@ -24,6 +24,7 @@ from recipes import (
 )
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -54,7 +55,7 @@ def patient(proxy: FaultProxy, namespace: str) -> Client:
 async def gone(kv: Client, leases: set[int]) -> None:
     """Wait until no lease but these is left; with the leases go the keys."""
     async with asyncio.timeout(30):
-        while set(await kv.leases()) - leases:  # noqa: ASYNC110 - only the server knows
+        while in_use(await kv.leases()) - leases:  # noqa: ASYNC110 - only the server knows
             await asyncio.sleep(0.02)
 
 
@@ -84,7 +85,7 @@ async def test_a_timeout_is_one_while_no_server_answers(
     acquire: Callable[[Client], Awaitable[object]],
 ) -> None:
     observer = await connect()
-    leases = set(await observer.leases())
+    leases = in_use(await observer.leases())
     async with patient(proxy, namespace) as kv:
         await kv.get("connected")
         fail()
@@ -101,7 +102,7 @@ async def test_a_timeout_is_one_in_line(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
-    leases = set(await observer.leases())
+    leases = in_use(await observer.leases())
     async with patient(proxy, namespace) as kv, Lock(observer, "x") as held:
         with pytest.raises(AcquireTimeoutError, match="it is held by ada"):
             async with Lock(observer, "y", owner="ada"):
@@ -136,7 +137,7 @@ async def test_what_is_held_is_left_in_time_and_given_up_later(
     hold: Callable[[Client], AbstractAsyncContextManager[Any]],
 ) -> None:
     observer = await connect()
-    leases = set(await observer.leases())
+    leases = in_use(await observer.leases())
     async with patient(proxy, namespace) as kv:
         began = time.monotonic()
         with pytest.raises(TimeoutError):
@@ -146,7 +147,7 @@ async def test_what_is_held_is_left_in_time_and_given_up_later(
                 limit.reschedule(asyncio.get_running_loop().time() + 0.2)
                 await asyncio.Event().wait()
         assert time.monotonic() - began < ON_TIME
-        assert len(set(await observer.leases()) - leases) == 1
+        assert len(in_use(await observer.leases()) - leases) == 1
         proxy.drop()
         proxy.restore()
         await gone(observer, leases)

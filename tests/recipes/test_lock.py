@@ -17,6 +17,7 @@ from recipes import (
 from recipes._base import contender
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -354,7 +355,7 @@ async def test_a_guard_holds_in_another_namespace_of_the_store(kv: Client) -> No
 async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
     kv: Client, endpoint: str, namespace: str, etcdctl: str
 ) -> None:
-    before = set(await kv.leases())
+    before = in_use(await kv.leases())
     theirs = await asyncio.create_subprocess_exec(
         *(etcdctl, "--endpoints", endpoint, "lock", namespace + NAME), stdout=subprocess.PIPE
     )
@@ -378,7 +379,7 @@ async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
     second.terminate()
     await theirs.wait()
     await second.wait()
-    for lease in set(await kv.leases()) - before:  # etcdctl leaves some to expire
+    for lease in in_use(await kv.leases()) - before:  # etcdctl leaves some to expire
         await kv.revoke_lease(lease)
     await queue_length(kv, 0)
 

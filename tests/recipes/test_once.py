@@ -10,6 +10,7 @@ from recipes import AcquireTimeoutError, Client, Once, Put, SessionLostError, Un
 from recipes.testing import FaultProxy, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
 
 pytestmark = pytest.mark.asyncio
 
@@ -77,13 +78,13 @@ async def test_one_that_waits_may_give_up(kv: Client) -> None:
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 async def test_cancelled_at_every_await_before_the_body(kv: Client, moment: Moment) -> None:
-    base = set(await kv.leases())
+    base = in_use(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Once]:
         return Once(kv, NAME, ttl=30).__aenter__()
 
     async def check(number: int, outcome: str) -> None:
-        assert set(await kv.leases()) == base, f"await {number}: {outcome}"
+        assert in_use(await kv.leases()) == base, f"await {number}: {outcome}"
         assert len(await kv.range("once/", prefix=True)) == 0, f"await {number}: {outcome}"
 
     async def leave(once: Once) -> None:
@@ -133,7 +134,7 @@ async def test_the_end_is_recorded_though_the_lease_for_its_record_is_gone(kv: C
         async with once:
             assert once.mine
         assert await once.is_done()
-        (lease,) = await kv.leases()
+        (lease,) = in_use(await kv.leases())
         await kv.revoke_lease(lease)
         assert not await once.is_done()
 

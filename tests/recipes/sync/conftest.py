@@ -6,15 +6,16 @@ from collections.abc import Iterator
 import pytest
 
 from recipes.sync import Client
+from tests.recipes.leases import in_use
 
 
 @pytest.fixture
 def client(endpoint: str, namespace: str) -> Iterator[Client]:
     """A blocking client in the test's namespace. No lease of the test may be left behind."""
     with Client(endpoint, namespace=namespace, timeout=30) as kv:
-        before = set(kv.leases())
+        before = in_use(kv.leases())
         yield kv
         deadline = time.monotonic() + 30
-        while left := set(kv.leases()) - before:
+        while left := in_use(kv.leases()) - before:
             assert time.monotonic() < deadline, left
             time.sleep(0.02)

@@ -1,0 +1,47 @@
+"""Who acquires and holds: a task, or the thread of a blocking program."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from contextvars import ContextVar
+from typing import Any
+
+caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
+"""Who calls, where that is not the running task: one that calls through another loop's tasks sets it to itself."""
+
+
+def current_caller() -> object:
+    """Return who acquires and holds: the running task, or the thread of a blocking caller."""
+    if (who := caller.get()) is not None:
+        return who
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no loop runs here
+        return threading.current_thread()
+    if sys.version_info < (3, 12):
+        while task is not None and (outer := _in_wait_for(task)) is not None:
+            task = outer
+    return task
+
+
+def _in_wait_for(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
+    """Return who called ``asyncio.wait_for`` if that made this task.
+
+    Python 3.11 runs what is waited for as a task of its own; later versions do not.
+    """
+    for callback, _ in task._callbacks or ():
+        if getattr(callback, "func", None) is asyncio.tasks._release_waiter:  # type: ignore[attr-defined]
+            (waiter,) = callback.args  # type: ignore[attr-defined]
+            for wake_up, _ in waiter._callbacks or ():
+                if isinstance(outer := getattr(wake_up, "__self__", None), asyncio.Task):
+                    return outer
+    return None
+
+
+def may_come_back(who: object) -> bool:
+    """Return whether a caller may still come back: a task that only acquires has ended by then."""
+    if isinstance(who, threading.Thread):
+        return who.is_alive()
+    return isinstance(who, asyncio.Task) and not who.done()
