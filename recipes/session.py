@@ -68,6 +68,10 @@ def check_ttl(ttl: int | timedelta) -> int:
     return whole_seconds("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
 
 
+def _surely() -> bool:
+    return True
+
+
 class LostEvent(asyncio.Event):
     """An event that is set when something is lost; asking it looks at the clock. It is true when it is set.
 
@@ -92,6 +96,7 @@ class LostEvent(asyncio.Event):
     def set(self) -> None:
         """Set it, and call the callbacks."""
         super().set()
+        self._probe = _surely  # it refers to the event's owner: a cycle that would be left to the collector
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback()
@@ -181,9 +186,10 @@ class Session(Openable):
     @any_thread
     def remaining(self) -> float:
         """Seconds for which the session surely lives if no renewal comes; 0 when lost."""
-        if self._clock is None or self.state is SessionState.LOST:
+        clock = self._clock
+        if clock is None or clock.reason is not None:
             return 0.0
-        return max(0.0, self._clock.deadline - now())
+        return max(0.0, clock.deadline - now())
 
     @any_thread
     def check(self) -> None:
@@ -351,6 +357,17 @@ def new_lease_id() -> int:
     return (int.from_bytes(os.urandom(8)) >> 2) + 1
 
 
+def attempt_seconds(left: float) -> float:
+    """Return the timeout of a request for which so many seconds are left.
+
+    It is a header of the request, and client and node are faster with headers that they have seen. So it is rounded.
+
+    >>> attempt_seconds(4.9993), attempt_seconds(0.3), attempt_seconds(-1)
+    (4.75, 0.3, 0.05)
+    """
+    return left - left % 0.25 if left > 1 else max(ATTEMPT_SECONDS_MIN, left)
+
+
 class Attempts(Backoff):
     """Attempts at something that makes sense only while a session lives.
 
@@ -378,7 +395,7 @@ class Attempts(Backoff):
     @property
     def timeout(self) -> float:
         """How many seconds the next attempt may take."""
-        return max(ATTEMPT_SECONDS_MIN, min(self._session.client._core.config.timeout_seconds, self._remaining))
+        return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self._remaining))
 
     async def pause(self) -> None:
         """Pause, but not beyond the end."""

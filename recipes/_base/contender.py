@@ -26,11 +26,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
+from kvserver.proto.conventions import prefix_end
 from recipes._base.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes._base.leased_key import LeasedKey, WakeSink
 from recipes._base.queue_rules import Exclusive, Obstacle, newest
@@ -52,7 +53,7 @@ from recipes.errors import (
     UnavailableError,
     may_have_written,
 )
-from recipes.session import Attempts, Session
+from recipes.session import Attempts, Session, attempt_seconds
 
 T = TypeVar("T")
 
@@ -78,6 +79,10 @@ def queue_prefix(name: str | bytes) -> bytes:
     if not raw:
         raise ValueError("the name is empty")
     return raw + b"/"
+
+
+_COUNT = Get("any", count_only=True).message(b"")
+_NEWEST = newest(b"any", 0, 1).message(b"")
 
 
 class Contender(LeasedKey):
@@ -109,10 +114,9 @@ class Contender(LeasedKey):
         self._obstacle: Obstacle | None = None
         self._obstacle_revision = 0
         self._unknown = 0  # attempts to join whose answer was lost, and that may arrive yet
-        self._entering = False
+        self._entering = False  # whether the key may exist
         self._writing: asyncio.Task[Any] | None = None
         self._existed = False  # whether an attempt to leave has found the key, or may have
-        self._left_at = 0  # the revision at which the key was seen to be gone
         self._wake: asyncio.Future[None] | None = None
         self._wake_error: ClientError | None = None
         self.owns_session = False
@@ -142,14 +146,23 @@ class Contender(LeasedKey):
         self._follow(self._obstacle_revision)
         return holds
 
-    def _first_look(self, counts: bool) -> list[Get]:
-        """Return the reads of one that arrives; the servers count a queue much faster than they sort it."""
-        return [Get(self._prefix, prefix=True, count_only=True)] if counts else self._turn.before()
+    def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], counts: bool) -> None:
+        """Add the reads of one that arrives to a txn; the servers count a queue much faster than they sort it."""
+        if counts or self._is_mutex:  # hot: copying is several times faster than building
+            read = add().request_range
+            read.CopyFrom(_COUNT if counts else _NEWEST)
+            read.key = prefix = self._client.namespace + self._prefix
+            read.range_end = prefix_end(prefix)
+        else:
+            for get in self._turn.before():
+                add().CopyFrom(get.encode(self._client.namespace))
 
     def _first_obstacle(self, counts: bool, answers: Sequence[rpc_pb2.ResponseOp]) -> Obstacle | None:
-        """Return what is in the way, given the answers to :meth:`_first_look`."""
+        """Return what is in the way, given the answers to :meth:`_add_first_look`."""
         if counts:
             return self._turn.behind(answers[0].response_range.count)
+        if self._is_mutex and not answers[0].response_range.kvs:
+            return None
         cut = len(self._client.namespace)
         return self._turn.obstacle([RangeResult(answer.response_range, cut) for answer in answers], self.token)
 
@@ -160,8 +173,7 @@ class Contender(LeasedKey):
         request = self._if_unchanged()
         for term in turn.terms:
             request.compare.append(term.encode(namespace))
-        for read in self._first_look(counts):
-            request.success.append(read.encode(namespace))
+        self._add_first_look(request.success.add, counts)
         self._with_put(request).failure.add().request_range.key = self._full_key
         while True:
             self._session.check()
@@ -218,8 +230,8 @@ class Contender(LeasedKey):
             try:
                 # Nobody came since the revision at which it was seen to be free; at first, nobody at all.
                 nobody = [CreateRevision(prefix, prefix=True) < revision + 1 for prefix in turn.rivals]
-                txn = Txn(when=[*nobody, *turn.terms], otherwise=self._first_look(turn.stride > 0))
-                request = self._with_put(txn.message(self._client.namespace))
+                request = self._with_put(Txn([*nobody, *turn.terms]).message(self._client.namespace))
+                self._add_first_look(request.failure.add, turn.stride > 0)
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
@@ -247,7 +259,7 @@ class Contender(LeasedKey):
         Raises:
             SessionLostError: the session or the key was lost while waiting.
         """
-        self._session.add_listener(self._session_changed)
+        self._session._listeners.append(self._session_changed)
         try:
             with waiting_in(self._client, self._prefix, LOOK_SECONDS) as countdown:
                 counted = await self._wait(countdown)
@@ -415,42 +427,42 @@ class Contender(LeasedKey):
         Otherwise, and after a cancellation, :meth:`leave` has to follow.
         """
         seconds = min(seconds, self._session.remaining)
-        if self._unknown or seconds <= 0:
+        if self._unknown or self.deleted or seconds <= 0:
             return False
+        request = rpc_pb2.DeleteRangeRequest(key=self._full_key)  # no condition: nobody else ever has this name
         try:
-            await self._delete(seconds)
+            result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
         except (ClientError, RuntimeError) as error:
             logger.info("%s: %s; trying again", self.key, error)
+            self._existed = isinstance(error, OutcomeUnknownError)
             return False
+        self._entering = False
+        self._existed = result.deleted > 0
         self.deleted = not self._existed
         return self._existed
-
-    async def _delete(self, timeout: float) -> None:
-        try:
-            result = await self._client.rpc.kv.txn(self._deletion(), timeout=timeout)
-        except OutcomeUnknownError:
-            self._existed = True  # cannot be known any more; repeating is harmless, the condition names this very key
-            raise
-        self._existed |= result.succeeded
-        self._left_at = result.header.revision
 
     async def _leave(self) -> bool:
         if self._writing is not None and not self._writing.done():
             await asyncio.gather(self._writing, return_exceptions=True)  # it notes what there is to take back
+        condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
         attempts = Attempts(self._session)
-        while self._entering and not self._left_at and self._session.state is not SessionState.LOST:
+        existed = self._existed
+        while self._entering and self._session.state is not SessionState.LOST:
             try:
-                await self._delete(attempts.timeout)
-            except (OutcomeUnknownError, UnavailableError, DeadlineExceededError):
-                await attempts.pause()
+                result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
+            except OutcomeUnknownError:
+                existed = True  # cannot be known any more; repeating is harmless, the condition names this very key
+            except (UnavailableError, DeadlineExceededError):
+                pass
             except (ClientError, RuntimeError) as error:
                 logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
                 await self._session.close()
             else:
                 if self._unknown:
-                    late = asyncio.get_running_loop().create_task(self._remove_late(self._left_at))
+                    late = asyncio.get_running_loop().create_task(self._remove_late(result.revision))
                     self._client._core.unfinished.adopt(late, idle=True)
-        existed, self._existed = self._existed, False
+                return existed or result.succeeded
+            await attempts.pause()
         return existed
 
     async def _remove_late(self, revision: int) -> None:

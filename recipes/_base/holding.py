@@ -91,7 +91,7 @@ class Held:
         self._why_ended = "it was released"
         self.session = session
         self.lost = LostEvent(self._is_lost)
-        session.add_listener(self._session_changed)
+        session._listeners.append(self._session_changed)
         contender.on_deleted(self.lost.set)
 
     def _is_lost(self) -> bool:

@@ -88,14 +88,6 @@ class LeasedKey:
         put.key, put.value, put.lease = self._full_key, self._value, self._lease_id
         return request
 
-    def _deletion(self) -> rpc_pb2.TxnRequest:
-        """Return the txn that deletes the key, and succeeds if it was there."""
-        request = self._if_unchanged()
-        if not self.token:
-            request.compare[0].result = rpc_pb2.Compare.GREATER
-        request.success.add().request_delete_range.key = self._full_key
-        return request
-
     # following
 
     def _follow(self, revision: int) -> None:

@@ -44,6 +44,7 @@ if os.fork() == 0:
         assert kv.get(own.key).text.endswith(f":{os.getpid()}")
     assert {item.key for item in kv.range("", prefix=True)} == keys
     print("child", flush=True)
+    kv.close()
     os._exit(0)
 
 _, status = os.wait()
