@@ -15,9 +15,10 @@ import logging
 import signal
 import traceback
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from datetime import timedelta
 from itertools import pairwise
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast, overload
 
 from recipes._base.arguments import check_timeout
 
@@ -31,6 +32,10 @@ UNWIND_SECONDS = 1.0
 
 ABANDONED = "the handler is not waited for"
 """The message of a cancellation after which work on a thread is left to itself."""
+
+called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
+"""What has called the application's function that runs now, so that it does not wait for that function when the
+function closes it. Work on a thread inherits it."""
 
 _YIELDS = "yields, so a call does not run it: give a function that returns"
 
@@ -112,18 +117,27 @@ def tell(what: str, listener: Callable[..., object], *args: object) -> None:
     try:
         result = _call(listener, args)
         if inspect.iscoroutine(result):
-            _leave_running(asyncio.create_task(result)).add_done_callback(ended)
+            leave_running(asyncio.create_task(result)).add_done_callback(ended)
     except (Exception, asyncio.CancelledError):  # nothing is awaited here, so the cancellation is not the caller's
         logger.exception("%s failed", what)
 
 
-def _leave_running(task: asyncio.Task[T]) -> asyncio.Task[T]:
+def leave_running(task: asyncio.Task[T]) -> asyncio.Task[T]:
+    """Return a task, which is kept alive until its end though nobody waits for it."""
     _unattended.add(task)
     task.add_done_callback(_unattended.discard)
     return task
 
 
-async def perform(function: Callable[..., Awaitable[T] | T], *args: object) -> T:
+@overload
+async def perform(function: Callable[..., Awaitable[T]], *args: object) -> T: ...
+
+
+@overload
+async def perform(function: Callable[..., object], *args: object) -> object: ...
+
+
+async def perform(function: Callable[..., object], *args: object) -> object:
     """Call a function once, and return its result, awaited if it can be.
 
     Raises:
@@ -133,7 +147,7 @@ async def perform(function: Callable[..., Awaitable[T] | T], *args: object) -> T
     assert task is not None, "a coroutine runs in a task"
     try:
         result = _call(function, args)
-        return cast(T, await result if inspect.isawaitable(result) else result)
+        return await result if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if task.cancelling():
             raise
@@ -196,7 +210,7 @@ class Handler(Generic[T]):
 
     async def _abandon(self, task: asyncio.Task[None]) -> BaseException | None:
         """Cancel a try; return what it ended with, whose traceback shows where it hung."""
-        _leave_running(task).cancel(ABANDONED)
+        leave_running(task).cancel(ABANDONED)
         await asyncio.wait({task}, timeout=UNWIND_SECONDS)
         if not task.done():
             logger.warning("%s goes on after its cancellation, and is not waited for", _name(self._function))

@@ -132,7 +132,7 @@ def _write_model(value: object) -> bytes:
 def changed_fields(given: object, back: object, *, excluded: bool, path: str = "") -> list[str]:
     """Return the dotted names of the fields that are not what they were, after writing and reading.
 
-    What JSON does not tell apart is no change, such as a tuple that comes back as a list.
+    Another type for the same content is no change: a tuple may come back as a list, and "8" as 8.
 
     Args:
         given: What was written.
@@ -164,7 +164,7 @@ def changed_fields(given: object, back: object, *, excluded: bool, path: str = "
 def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
     """Return the fields or items of a value by their names; None if it has none."""
     if isinstance(value, Mapping):
-        return {_revealed(name).strip('"'): inner for name, inner in value.items()}
+        return {_revealed(name): inner for name, inner in value.items()}
     if isinstance(value, list | tuple):
         return {str(place): inner for place, inner in enumerate(value)}
     if not _is_model(value):
@@ -176,11 +176,11 @@ def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
 
 
 def _revealed(value: Any) -> str:
-    """Return a value as JSON for a comparison, a secret too."""
+    """Return a value as text for a comparison, a secret too."""
     import pydantic_core
 
     plain = value.get_secret_value() if _is_secret(value) else value
-    return pydantic_core.to_json(plain, fallback=_state).decode()
+    return pydantic_core.to_json(plain, fallback=_state).decode().strip('"')
 
 
 def _state(value: object) -> object:

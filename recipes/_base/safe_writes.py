@@ -16,8 +16,10 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any, TypeVar
 
+from recipes._base.arguments import in_seconds
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import now
@@ -74,7 +76,7 @@ async def commit_once(
     then: Sequence[Operation],
     *,
     when: Sequence[Compare] = (),
-    timeout: float | None = None,
+    timeout: float | timedelta | None = None,
     id: str = "",
 ) -> int | None:
     """Run a txn that creates ``marker``; repeat it when its answer is lost.
@@ -94,7 +96,7 @@ async def commit_once(
         OutcomeUnknownError: it may or may not have happened.
         ClientError: the servers refused, or could not be reached; it did not happen.
     """
-    deadline = now() + (client._core.config.timeout_seconds if timeout is None else timeout)
+    deadline = now() + (client._core.config.timeout_seconds if timeout is None else in_seconds(timeout))
     backoff = Backoff()
     doubt: ClientError | None = None
     while True:

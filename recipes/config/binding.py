@@ -16,6 +16,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema
 
 from kvserver.textfile import decode_text
+from recipes._base.models import changed_fields
 from recipes.client.types import Json
 from recipes.config.document import (
     DocumentFormat,
@@ -27,7 +28,8 @@ from recipes.config.document import (
     read_document,
     write_document,
 )
-from recipes.config.schema import unknown_fields
+from recipes.config.schema import as_meant, unknown_fields
+from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
 Model = TypeVar("Model")
@@ -61,12 +63,14 @@ class Binding(Generic[Model]):
             if self._format == "json":
                 check_json_text(text)
                 return self._adapter.validate_json(text)
-            return self._adapter.validate_python(read_document(text, self._format))
+            return self._validated(read_document(text, self._format))
         except pydantic.ValidationError as error:
             reason = "; ".join(
                 f"{'.'.join(map(str, line['loc'])) or 'document'}: {line['msg']}"
                 for line in error.errors(include_url=False, include_input=False, include_context=False)
             )
+            if self._format == "json" and error.errors()[0]["type"] == "json_invalid":
+                reason = json_mistake(text) or reason
         except (ValueError, TypeError) as error:
             reason = str(error)
         except Exception as error:  # a validator of the application's failed in its own way
@@ -98,13 +102,13 @@ class Binding(Generic[Model]):
             return self._adapter.validate_strings(plain)
         if self._format == "json":
             return self._adapter.validate_json(json.dumps(plain))
-        return self._adapter.validate_python(plain)
+        return self._adapter.validate_python(as_meant(plain, self._schema))
 
     def write(self, value: Model) -> str:
-        """Return a configuration as a document, after checking that it can be read back; for a tree as JSON.
+        """Return a configuration as a document, after checking that it is read back as it is; for a tree as JSON.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, or cannot be written.
+            ConfigInvalidError: it does not fit the model, cannot be written, or would come back changed.
         """
         try:
             plain = _revealed(
@@ -115,7 +119,14 @@ class Binding(Generic[Model]):
             raw = flatten(plain) if self._format is None else {b"": document.encode()}
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._key} cannot be written: {error}", reason=str(error)) from None
-        self.read(raw)
+        if changed := changed_fields(value, self.read(raw), excluded=True):
+            reason = (
+                f"{', '.join(changed)} would not be read back as given: a field needs the same name for reading and "
+                "writing (alias=), no exclude=, and validators that leave a valid value as it is"
+            )
+            if self._format in (None, "toml"):
+                reason += "; TOML and trees of keys cannot say None"
+            raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
         return document
 
     @cached_property

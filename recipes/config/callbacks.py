@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
+from recipes._base.functions import called_by, check_function, leave_running, perform
+from recipes.client.forking import keep
 from recipes.config.binding import Model
 
 logger = logging.getLogger(__name__)
@@ -31,10 +32,11 @@ class Callbacks(Generic[Model]):
         self._functions: list[tuple[str | None, Callback]] = []
         self._changes: deque[tuple[Model, Model]] = deque()
         self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
 
     def add(self, field: str | None, function: Callback) -> None:
         """Have a function called when a field changes, or anything if ``field`` is None."""
-        self._functions.append((field, function))
+        self._functions.append((field, check_function("callback", function)))
 
     def tell(self, old: Model, new: Model) -> None:
         """Note a swap."""
@@ -43,17 +45,42 @@ class Callbacks(Generic[Model]):
         self._changes.append((old, new))
         self._changed.set()
 
-    async def run(self) -> None:
-        """Call the functions, for ever; one that fails is logged and hurts no other."""
+    def start(self) -> None:
+        """Begin to call the functions."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def forget(self) -> None:
+        """Let go of the task in a forked child: it is the parent's."""
+        keep(self._task)
+        self._task = None
+
+    async def close(self) -> None:
+        """Call no more functions. One that is under way is cancelled and waited for, unless it is the caller."""
+        task, self._task = self._task, None
+        if task is None:
+            return
+        if called_by.get() is self:
+            self._changed.set()
+            leave_running(task)
+        else:
+            task.cancel()
+            await asyncio.wait({task})
+
+    async def _run(self) -> None:
+        """Call the functions until closed; one that fails is logged and hurts no other."""
+        called_by.set(self)
+        task = asyncio.current_task()
         self._changed = asyncio.Event()  # of this loop: a forked child runs it anew
         if self._changes:
             self._changed.set()
-        while True:
+        while self._task is task:
             await self._changed.wait()
             self._changed.clear()
             while self._changes:
                 old, new = self._changes.popleft()
                 for field, function in list(self._functions):
+                    if self._task is not task:
+                        return
                     try:
                         await self._call(field, function, old, new)
                     except Exception:
@@ -63,9 +90,7 @@ class Callbacks(Generic[Model]):
     async def _call(field: str | None, function: Callback, old: Model, new: Model) -> None:
         before, after = (old, new) if field is None else (field_of(old, field), field_of(new, field))
         if before != after:
-            outcome = function(before, after)
-            if inspect.isawaitable(outcome):
-                await outcome
+            await perform(function, before, after)
 
 
 def field_of(value: object, path: str) -> object:

@@ -17,6 +17,7 @@ import yaml
 from kvserver.textfile import decode_text, typographic_hint
 from recipes.client.keys import to_text
 from recipes.client.types import Json
+from recipes.config.syntax import Dumper, Loader, json_mistake
 
 DocumentFormat: TypeAlias = Literal["json", "yaml", "toml"]
 Raw: TypeAlias = dict[bytes, bytes]
@@ -59,7 +60,10 @@ def read_document(text: str, format: DocumentFormat) -> Json:
 
 
 def _parse_json(text: str) -> Json:
-    parsed: Json = json.loads(text)
+    try:
+        parsed: Json = json.loads(text)
+    except ValueError as error:
+        raise ValueError(json_mistake(text) or str(error)) from None
     return parsed
 
 
@@ -69,7 +73,7 @@ def _parse_toml(text: str) -> Json:
 
 def _parse_yaml(text: str) -> Json:
     try:
-        parsed = _plain(yaml.safe_load(text))
+        parsed = _plain(yaml.load(text, Loader))
         if parsed is None:
             node = yaml.compose(text, yaml.SafeLoader)
             return {} if node is None or node.value == "" else None
@@ -157,7 +161,7 @@ def write_document(plain: Json, format: DocumentFormat) -> str:
     if format == "json":
         return json.dumps(plain, indent=2, ensure_ascii=False) + "\n"
     if format == "yaml":
-        text: str = yaml.safe_dump(plain, sort_keys=False, allow_unicode=True)
+        text: str = yaml.dump(plain, Dumper=Dumper, sort_keys=False, allow_unicode=True)
         return text
     if not isinstance(plain, dict):
         raise ValueError("a TOML document is a table: the model must have fields")

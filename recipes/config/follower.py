@@ -9,7 +9,7 @@ again before anything is applied: an instance never falls back to the old one in
 
 When the servers come back with another store (wiped, or restored from a backup), the mirrors list it anew, and what it
 has is applied like any other change. So an older configuration comes into force; one that is invalid, or missing while
-there is no default, is refused.
+there is no default or ``on_deleted="keep"``, is refused.
 
 A program starts whenever there is anything to start with: when the configuration in force is invalid, with the newest
 valid version that the history or the cache has; when no server can be reached, with the cache; else with the default.
@@ -21,12 +21,14 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import Generic, Self
+from typing import Generic, Literal, Self
 
 from kvserver.proto import kv_pb2
-from recipes._base.arguments import number
+from recipes._base.arguments import duration
 from recipes._base.filecache import FileCache, Snapshot, State
+from recipes._base.functions import tell
 from recipes._base.lifecycle import News, Openable
 from recipes._base.mirror import Change, Mirror
 from recipes._base.safe_writes import finish
@@ -62,14 +64,19 @@ class Follower(Openable, Generic[Model]):
         cache: str | Path | None,
         labels: Mapping[str, str],
         instance: str,
-        debounce: float,
-        debounce_max: float,
-        resync: float,
+        debounce: float | timedelta,
+        debounce_max: float | timedelta,
+        resync: float | timedelta,
         store_schema: bool,
+        on_deleted: Literal["default", "keep"],
     ) -> None:
-        self._debounce = number("debounce", debounce, zero=True, unit="seconds")
-        self._debounce_max = number("debounce_max", debounce_max, unit="seconds")
-        self._resync = number("resync", resync, unit="seconds")
+        if on_deleted not in ("default", "keep"):
+            raise ValueError(f'on_deleted={on_deleted!r}: give "default" or "keep"')
+        self._keeps = on_deleted == "keep"
+        self._was_stored = False  # so that a missing configuration is one that was deleted
+        self._debounce = duration("debounce", debounce, zero=True)
+        self._debounce_max = duration("debounce_max", debounce_max)
+        self._resync = duration("resync", resync)
         self._format = format
         self._binding = binding
         self.store = store
@@ -89,7 +96,7 @@ class Follower(Openable, Generic[Model]):
         self._refused_release = 0
         self._began_without_servers = False
         self._callbacks: Callbacks[Model] = Callbacks(key)
-        self._invalid_callbacks: list[Callable[[ConfigInvalidError], None]] = []
+        self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
         self._news = News()
         self._burst_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -116,6 +123,7 @@ class Follower(Openable, Generic[Model]):
     def after_fork(self) -> None:
         """Go on in a forked child: the mirrors follow by themselves, the tasks are the parent's."""
         keep((self._tasks, self._timer, self._catching_up))
+        self._callbacks.forget()
         is_open = bool(self._tasks)
         self._tasks, self._timer, self._burst_since, self._catching_up = [], None, None, None
         if is_open:
@@ -177,6 +185,7 @@ class Follower(Openable, Generic[Model]):
         """Parse what the mirrors have, and swap it in or refuse it."""
         self._timer = None
         self._burst_since = None
+        self._was_stored |= bool(self._mirror.state)
         if not self._apply_release():
             try:
                 self._take(*self._read(self._mirror.state), staged=False)
@@ -223,8 +232,8 @@ class Follower(Openable, Generic[Model]):
         await self._fall_back()
         self._news.tell()
 
-    async def _fall_back(self, cached: Snapshot | None = None) -> bool:
-        """Use the newest valid version that is known, else the default; return whether there is any.
+    async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
+        """Return the newest valid version that the history or the cache has, None when they have none.
 
         Args:
             cached: What was in force before this process began.
@@ -236,10 +245,15 @@ class Follower(Openable, Generic[Model]):
             document = {key: item for key, item in cached.state.items() if key != self._staged_key}
             try:
                 model, raw, version = self._read(document)
-                if found is None or version > found.version:
+                if raw and (found is None or version > found.version):
                     found = Usable(model, raw, version)
             except ConfigInvalidError:
                 pass
+        return found
+
+    async def _fall_back(self, cached: Snapshot | None = None) -> bool:
+        """Use what :meth:`_last_good` returns, else the default; return whether there is any."""
+        found = await self._last_good(cached)
         if found is None and self._default is not None:
             found = Usable(self._default, {}, 0)
         if found is None or (self._current is not None and found.version <= self._version):
@@ -266,6 +280,8 @@ class Follower(Openable, Generic[Model]):
             return self._current, raw, newest_revision(state)
         if raw:
             return self._binding.read(raw), raw, newest_revision(state)
+        if self._keeps and self._was_stored:
+            raise ConfigInvalidError(f"{self._key} was deleted: publish it again", reason="it was deleted")
         if self._default is not None:
             return self._default, raw, 0
         raise ConfigInvalidError(
@@ -284,6 +300,11 @@ class Follower(Openable, Generic[Model]):
             staged: Whether it is the staged release.
             document: What to keep in the cache for the document; by default what is stored.
         """
+        if self._applied and not raw and self._was_stored:
+            logger.warning(
+                'configuration %s was deleted: the default is in force; on_deleted="keep" keeps the last good one',
+                self._key,
+            )
         old, self._current = self._current, new
         self._applied = raw
         self._version = version
@@ -329,10 +350,7 @@ class Follower(Openable, Generic[Model]):
             self._reports.refuse(error.mod_revision, error.reason, unchanged)
         logger.error("configuration refused: %s; the last good one stays", error)
         for callback in list(self._invalid_callbacks):
-            try:
-                callback(error)
-            except Exception:
-                logger.exception("configuration %s: an on_invalid callback failed", self._key)
+            tell(f"configuration {self._key}: an on_invalid callback", callback, error)
 
     async def _resync_for_ever(self) -> None:
         while True:
@@ -358,6 +376,8 @@ class Follower(Openable, Generic[Model]):
             cached = await self._start(self._release, cached)
             cached = await self._start(self._mirror, cached)
             self._began_without_servers = self._mirror.revision == 0
+            if self._keeps and not self._mirror.state:
+                self._was_stored = await self._last_good(cached) is not None
             try:
                 self._apply()
             except ConfigInvalidError as error:
@@ -393,9 +413,8 @@ class Follower(Openable, Generic[Model]):
 
     def _start_tasks(self) -> None:
         loop = asyncio.get_running_loop()
-        self._tasks = [
-            loop.create_task(run) for run in (self._callbacks.run(), self._resync_for_ever(), self._reports.run())
-        ]
+        self._callbacks.start()
+        self._tasks = [loop.create_task(run) for run in (self._resync_for_ever(), self._reports.run())]
 
     async def close(self) -> None:
         """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
@@ -411,6 +430,7 @@ class Follower(Openable, Generic[Model]):
             tasks.append(self._catching_up)
         for task in tasks:
             task.cancel()
+        await self._callbacks.close()
         if tasks:
             await asyncio.wait(tasks)
         if self._cache is not None:

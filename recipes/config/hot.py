@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import Generic
+from typing import Generic, Literal
 
+from recipes._base.functions import ask, check_function
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.binding import Binding, Model
@@ -45,6 +47,9 @@ class HotConfig(Follower[Model], Generic[Model]):
         resync: Seconds between full readings, give or take a half, so that instances do not read at the same time.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` refuses what
             this program would refuse.
+        on_deleted: What is in force when the configuration is deleted. ``"default"``: the default, with a warning in
+            the log. ``"keep"``: the last good one, with the reason in ``last_error``; a process that starts then takes
+            it from the history or the cache. Without a default, a running process always keeps it.
 
     Attributes:
         store: The editors' side of this configuration: history, diff, rollback, promote and abort.
@@ -74,10 +79,11 @@ class HotConfig(Follower[Model], Generic[Model]):
         cache: str | Path | None = None,
         labels: Mapping[str, str] | None = None,
         instance: str | None = None,
-        debounce: float = 0.0,
-        debounce_max: float = 1.0,
-        resync: float = RESYNC_SECONDS,
+        debounce: float | timedelta = 0.0,
+        debounce_max: float | timedelta = 1.0,
+        resync: float | timedelta = RESYNC_SECONDS,
         store_schema: bool = True,
+        on_deleted: Literal["default", "keep"] = "default",
     ) -> None:
         if not key:
             raise ValueError("the key is empty")
@@ -96,6 +102,7 @@ class HotConfig(Follower[Model], Generic[Model]):
             debounce_max=debounce_max,
             resync=resync,
             store_schema=store_schema,
+            on_deleted=on_deleted,
         )
         self._model = model
 
@@ -132,7 +139,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         """Return the model's JSON schema, for editors and for checks elsewhere."""
         return self._binding.schema()
 
-    async def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | None = None) -> Model:
+    async def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | timedelta | None = None) -> Model:
         """Wait until a configuration is in force for which ``condition`` holds; return that configuration.
 
         Args:
@@ -142,16 +149,16 @@ class HotConfig(Follower[Model], Generic[Model]):
         Raises:
             TimeoutError: it did not come in time.
         """
-        await self._wait(lambda: condition(self.current), timeout)
+        await self._wait(lambda: ask(condition, self.current), timeout)
         return self.current
 
-    async def wait_refused(self, count: int = 1, *, timeout: float | None = None) -> ConfigInvalidError:
+    async def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
         """Wait until at least ``count`` configurations have been refused; return the last error."""
         await self._wait(lambda: self.refused >= count and self.last_error is not None, timeout)
         assert self.last_error is not None
         return self.last_error
 
-    async def _wait(self, holds: Callable[[], bool], timeout: float | None) -> None:
+    async def _wait(self, holds: Callable[[], bool], timeout: float | timedelta | None) -> None:
         await self._news.wait_for(
             holds, timeout, lambda time: f"configuration {self._key}: the condition did not come true in {time}"
         )
@@ -167,6 +174,8 @@ class HotConfig(Follower[Model], Generic[Model]):
         Raises:
             ValueError: the model has no such field.
         """
+        if callable(field):
+            raise TypeError("on_change takes a field, not the function: write @config.on_change() above it")
         if field is not None:
             check_field(self._model, field)
 
@@ -176,9 +185,9 @@ class HotConfig(Follower[Model], Generic[Model]):
 
         return register
 
-    def on_invalid(self, callback: Callable[[ConfigInvalidError], None]) -> Callable[[ConfigInvalidError], None]:
+    def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Have ``callback(error)`` called when a configuration is refused; usable as a decorator. It must not block."""
-        self._invalid_callbacks.append(callback)
+        self._invalid_callbacks.append(check_function("callback", callback))
         return callback
 
     # writing
@@ -190,7 +199,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Validate and store a configuration, with an entry in its history; return its version.
 
@@ -203,7 +212,7 @@ class HotConfig(Follower[Model], Generic[Model]):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            ConfigInvalidError: it does not fit the model.
+            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
             ConfigConflictError: somebody else stored another version meanwhile, or this instance uses a staged release.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """
@@ -227,7 +236,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         labels: Mapping[str, str] | None = None,
         why: str = "",
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Validate a configuration and give it to some instances only; return its version.
 
@@ -240,7 +249,7 @@ class HotConfig(Follower[Model], Generic[Model]):
             why: The reason; likewise the others as in :meth:`publish`.
 
         Raises:
-            ConfigInvalidError: it does not fit the model.
+            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
             ConfigConflictError: somebody else staged another one meanwhile.
         """
         document = self._binding.write(value)

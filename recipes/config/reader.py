@@ -10,9 +10,10 @@ import difflib
 import logging
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 
 from kvserver.textfile import decode_text
-from recipes._base.arguments import number, whole_number
+from recipes._base.arguments import duration, whole_number
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes
 from recipes.client.txn import Get
@@ -104,7 +105,7 @@ class ConfigReader:
 
     # reading
 
-    async def current(self, *, timeout: float | None = None) -> ConfigVersion | None:
+    async def current(self, *, timeout: float | timedelta | None = None) -> ConfigVersion | None:
         """Return the version in force, None when there is none."""
         head = await self._read(timeout)
         if not head.items:
@@ -113,7 +114,7 @@ class ConfigReader:
             return await self.version(head.version, timeout=timeout)
         return self._unrecorded(head)
 
-    async def history(self, *, limit: int = 20, timeout: float | None = None) -> list[ConfigVersion]:
+    async def history(self, *, limit: int = 20, timeout: float | timedelta | None = None) -> list[ConfigVersion]:
         """Return the newest entries, newest first.
 
         Args:
@@ -132,7 +133,7 @@ class ConfigReader:
             found |= {entry.version: entry for entry in _entries(item)}
         return [found[version] for version in sorted(found, reverse=True)[:limit]]
 
-    async def version(self, version: int, *, timeout: float | None = None) -> ConfigVersion:
+    async def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
         """Return one version.
 
         Raises:
@@ -151,7 +152,7 @@ class ConfigReader:
             return self._unrecorded(head)
         raise LookupError(f"{self.key} has no version {version} in its history")
 
-    async def diff(self, old: int, new: int | None = None, *, timeout: float | None = None) -> str:
+    async def diff(self, old: int, new: int | None = None, *, timeout: float | timedelta | None = None) -> str:
         """Return how two versions differ, as a unified diff with secrets hidden; empty when they do not.
 
         Args:
@@ -193,7 +194,7 @@ class ConfigReader:
         except ValueError:
             return "(not shown: it has secrets, and cannot be read to find them)\n"
 
-    async def schema(self, *, timeout: float | None = None) -> dict[str, Json] | None:
+    async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the JSON schema that a program stored for its configuration, None when there is none."""
         item = await self._client.get(schema_key(self.key), timeout=timeout)
         if item is None:
@@ -206,7 +207,7 @@ class ConfigReader:
             ) from None
         return stored if isinstance(stored, dict) else None
 
-    async def check(self, document: str, *, timeout: float | None = None) -> SchemaReport:
+    async def check(self, document: str, *, timeout: float | timedelta | None = None) -> SchemaReport:
         """Compare a document with the schema that a program stored, before it is published.
 
         Raises:
@@ -221,7 +222,7 @@ class ConfigReader:
         unknown = {".".join(path): meant for path, meant in unknown_fields(plain, schema).items()}
         return SchemaReport(True, tuple(problems(plain, schema)), unknown, repeated)
 
-    async def refusals(self, *, timeout: float | None = None) -> list[ConfigRefusal]:
+    async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return which instances refused the version in force or the staged release, and why."""
         head = await self._read(timeout)
         current = {head.version, 0 if head.staged is None else head.staged.version}
@@ -229,7 +230,7 @@ class ConfigReader:
         found = [refusal for item in items if (refusal := read_refusal(self.key, item)) is not None]
         return [refusal for refusal in found if refusal.version in current]
 
-    async def wait_refusals(self, version: int, *, seconds: float = 1.0) -> list[ConfigRefusal]:
+    async def wait_refusals(self, version: int, *, seconds: float | timedelta = 1.0) -> list[ConfigRefusal]:
         """Give the instances time to look at a new version; return which refused it.
 
         An empty list says that none did so in that time: instances that are away, or that wait for more changes before
@@ -239,7 +240,7 @@ class ConfigReader:
             version: The version.
             seconds: How long to wait for the first refusal.
         """
-        number("seconds", seconds, unit="seconds")
+        seconds = duration("seconds", seconds)
         prefix = refusals_prefix(self.key)
         async with self._client.watch(prefix, prefix=True, deletes=False, start_revision=version + 1) as refusals:
             try:
@@ -270,7 +271,7 @@ class ConfigReader:
                 return
             before = result[-1].create_revision - 1
 
-    async def _read(self, timeout: float | None) -> Head:
+    async def _read(self, timeout: float | timedelta | None) -> Head:
         result = await self._client.txn(
             then=[
                 Get(self._head, prefix=self._format is None),

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from recipes.client.types import Json
+from recipes.config.syntax import Sexagesimal
 
 Schema = Mapping[str, Json]
 
@@ -76,7 +77,7 @@ def problems(document: Json, schema: Schema) -> list[str]:
     >>> problems({"size": 0}, schema), problems({}, schema), problems({"size": "3"}, schema)
     (['size: should be at least 1'], ['size: is missing'], [])
     """
-    return list(_Check(schema).visit(document, schema, ()))
+    return list(_Check(schema).visit(as_meant(document, schema), schema, ()))
 
 
 def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]:
@@ -86,6 +87,11 @@ def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]
     {('fee_percnt',): 'fee_percent'}
     """
     return dict(_Check(schema).unknown(document, schema, ()))
+
+
+def as_meant(document: Json, schema: Schema) -> Json:
+    """Return a document in which YAML's ``22:30`` is a number where a number or a duration is wanted, else a text."""
+    return _Check(schema).as_meant(document, schema)
 
 
 class _Check:
@@ -170,6 +176,18 @@ class _Check:
                 names = [name for one in objects for name in _object(one["properties"])]
                 yield (*path, name), next(iter(difflib.get_close_matches(name, names, 1)), "")
 
+    def as_meant(self, value: Json, schema: object) -> Json:
+        """Return a value with each :class:`~recipes.config.syntax.Sexagesimal` in it decided."""
+        choices = list(self._choices(schema, 0))
+        if isinstance(value, Sexagesimal):
+            kinds = {str(choice.get("format", choice.get("type"))) for choice in choices}
+            return value.number if kinds & {"integer", "number", "duration"} and "time" not in kinds else str(value)
+        if isinstance(value, dict):
+            return {name: self.as_meant(inner, _part(choices, name)) for name, inner in value.items()}
+        if isinstance(value, list):
+            return [self.as_meant(item, _part(choices, place)) for place, item in enumerate(value)]
+        return value
+
     def _choices(self, schema: object, depth: int) -> Iterator[Schema]:
         rules = self._resolved(schema)
         inner = [*_list(rules.get("anyOf")), *_list(rules.get("oneOf")), *_list(rules.get("allOf"))]
@@ -180,11 +198,25 @@ class _Check:
                 yield from self._choices(choice, depth + 1)
 
 
+def _part(choices: list[Schema], name: str | int) -> Schema:
+    """Return the schema of a field, or of a place in a list."""
+    found: list[Json] = []
+    for rules in choices:
+        if isinstance(name, str):
+            found.append(_object(rules.get("properties")).get(name, rules.get("additionalProperties")))
+        else:
+            fixed = _list(rules.get("prefixItems"))
+            found.append(fixed[name] if name < len(fixed) else rules.get("items"))
+    return {"anyOf": found}
+
+
 def _plain_problems(value: Json, rules: Schema) -> Iterator[str]:
     """Yield what is wrong with a value itself, not with what is in it; the type first."""
     kind = rules.get("type")
     if kind == "string" and "format" in rules and isinstance(value, int | float):
         return  # a time or a duration may be a number of seconds
+    if rules.get("format") == "time" and isinstance(value, str) and re.match(r"\d:\d\d", value):
+        yield "should have two digits for the hour, as in 09:30"
     if isinstance(kind, str) and not _TYPES.get(kind, _anything)(value):
         yield f"should be {_ARTICLES.get(kind, kind)}"
         return

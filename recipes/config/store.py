@@ -9,16 +9,20 @@ Keys and values: :mod:`recipes.config`.
 
 from __future__ import annotations
 
+import json
 import logging
 import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
+from kvserver.textfile import decode_text
+from recipes._base.models import Storable, to_value
 from recipes._base.safe_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import raw_of
+from recipes.config.document import write_document
 from recipes.config.reader import MARK, ConfigReader, Head
 from recipes.config.records import (
     Action,
@@ -63,17 +67,17 @@ class ConfigStore(ConfigReader):
 
     async def publish(
         self,
-        document: str,
+        document: Storable,
         *,
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Store a new document; return its version.
 
         Args:
-            document: The document.
+            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
             why: The reason, for the history.
             who: Who does it; user and host by default.
             expect_version: The version that the document is meant to replace, 0 for "there is none"; by default the
@@ -85,7 +89,7 @@ class ConfigStore(ConfigReader):
             ConfigConflictError: another version is in force.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """
-        return await self._change(Action.PUBLISH, document, 0, why, who, expect_version, timeout)
+        return await self._change(Action.PUBLISH, self._text(document), 0, why, who, expect_version, timeout)
 
     async def rollback(
         self,
@@ -94,7 +98,7 @@ class ConfigStore(ConfigReader):
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Store an old version's document as a new version; return that.
 
@@ -117,7 +121,7 @@ class ConfigStore(ConfigReader):
         why: str,
         who: str | None,
         expect_version: int | None,
-        timeout: float | None,
+        timeout: float | timedelta | None,
         *,
         when: Sequence[Compare] = (),
         also: Sequence[Operation] = (),
@@ -145,7 +149,7 @@ class ConfigStore(ConfigReader):
         head: Head,
         when: Sequence[Compare],
         then: Sequence[Operation],
-        timeout: float | None,
+        timeout: float | timedelta | None,
     ) -> int | None:
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
         replaced = self._unrecorded(head) if head.items and not head.recorded else None
@@ -164,6 +168,16 @@ class ConfigStore(ConfigReader):
     def _conflict(self, expected: int) -> ConfigConflictError:
         was = f"no longer at version {expected}" if expected else "there already"
         return ConfigConflictError(f"{self.key} is {was}: somebody else changed it; read it and try again")
+
+    def _text(self, document: Storable) -> str:
+        if isinstance(document, str):
+            return document
+        try:
+            if isinstance(document, bytes):
+                return decode_text(document)
+            return write_document(json.loads(to_value(document)), self._format or "json")
+        except ValueError as error:
+            raise ConfigInvalidError(f"the new {self.key} cannot be written: {error}", reason=str(error)) from None
 
     def _raw(self, document: str) -> dict[bytes, bytes]:
         self._plain(document)
@@ -189,24 +203,24 @@ class ConfigStore(ConfigReader):
 
     # staged releases
 
-    async def staged(self, *, timeout: float | None = None) -> StagedRelease | None:
+    async def staged(self, *, timeout: float | timedelta | None = None) -> StagedRelease | None:
         """Return the staged release, None when there is none."""
         return (await self._read(timeout)).staged
 
     async def stage(
         self,
-        document: str,
+        document: Storable,
         *,
         percent: float = 100.0,
         labels: Mapping[str, str] | None = None,
         why: str = "",
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Give a document to some instances only; return its version. It replaces an earlier staged release.
 
         Args:
-            document: The document.
+            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
             percent: To this share of the instances.
             labels: To those that have all of these labels.
             why: The reason; likewise the others as in :meth:`publish`.
@@ -216,7 +230,7 @@ class ConfigStore(ConfigReader):
             ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
         """
         audience = Audience(percent, dict(labels or {}))
-        document = document.removeprefix(MARK)
+        document = self._text(document).removeprefix(MARK)
         self._raw(document)
         head = await self._read(timeout)
         entry = self._entry(Action.STAGE, document, 0, f"for {audience}" + (f": {why}" if why else ""), who, head)
@@ -230,7 +244,7 @@ class ConfigStore(ConfigReader):
         percent: float = 100.0,
         labels: Mapping[str, str] | None = None,
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Change whom the staged release is for; return its new version. The arguments are those of :meth:`stage`.
 
@@ -244,7 +258,7 @@ class ConfigStore(ConfigReader):
         changed = replace(staged, audience=audience)
         return await self._settle(entry, head, Put(self._staged, encode_staged(changed)), timeout)
 
-    async def promote(self, *, why: str = "", who: str | None = None, timeout: float | None = None) -> int:
+    async def promote(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> int:
         """Put the staged document in force for all, and end the staged release; return the new version.
 
         Raises:
@@ -264,7 +278,7 @@ class ConfigStore(ConfigReader):
             also=[Delete(self._staged)],
         )
 
-    async def abort(self, *, why: str = "", who: str | None = None, timeout: float | None = None) -> None:
+    async def abort(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> None:
         """End the staged release; its instances go back to what all others use.
 
         Raises:
@@ -275,7 +289,9 @@ class ConfigStore(ConfigReader):
         entry = self._entry(Action.ABORT, staged.document, staged.version, why, who, head)
         await self._settle(entry, head, Delete(self._staged), timeout)
 
-    async def _settle(self, entry: ConfigVersion, head: Head, change: Operation, timeout: float | None) -> int:
+    async def _settle(
+        self, entry: ConfigVersion, head: Head, change: Operation, timeout: float | timedelta | None
+    ) -> int:
         """Change the staged release, if it is still as it was read."""
         seen = 0 if head.staged is None else head.staged.version
         version = await self._commit(entry, head, [ModRevision(self._staged) == seen], [change], timeout)
@@ -283,7 +299,7 @@ class ConfigStore(ConfigReader):
             raise ConfigConflictError(f"somebody else changed the staged release of {self.key}; read it and try again")
         return version
 
-    async def _staged_release(self, timeout: float | None) -> tuple[Head, StagedRelease]:
+    async def _staged_release(self, timeout: float | timedelta | None) -> tuple[Head, StagedRelease]:
         head = await self._read(timeout)
         if head.staged is None:
             raise LookupError(f"{self.key} has no staged release")

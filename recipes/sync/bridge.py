@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, ca
 
 from recipes._base.arguments import in_seconds
 from recipes._base.callers import caller
-from recipes._base.functions import ABANDONED, ask, check_plain, perform_blocking
+from recipes._base.functions import ABANDONED, ask, called_by, check_plain, perform_blocking
 from recipes._base.in_time import in_a_hurry
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
@@ -499,8 +499,10 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
         done = asyncio.Event()
         results: list[T] = []
         errors: list[BaseException] = []
+        origin = called_by.get()
 
         def body() -> bool:
+            called_by.set(origin)
             try:
                 results.append(perform_blocking(function, *(wrap(argument) for argument in args)))
             except BaseException as error:

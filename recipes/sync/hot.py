@@ -11,8 +11,10 @@ from recipes.sync.bridge import Face, answering, call, enter, inner_client, leav
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from datetime import timedelta
     from pathlib import Path
     from types import TracebackType
+    from typing import Literal
 
     from recipes.client.types import Json
     from recipes.config.document import DocumentFormat
@@ -42,6 +44,9 @@ class HotConfig(Face, Generic[Model]):
         resync: Seconds between full readings, give or take a half, so that instances do not read at the same time.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` refuses what
             this program would refuse.
+        on_deleted: What is in force when the configuration is deleted. ``"default"``: the default, with a warning in
+            the log. ``"keep"``: the last good one, with the reason in ``last_error``; a process that starts then takes
+            it from the history or the cache. Without a default, a running process always keeps it.
 
     Attributes:
         store: The editors' side of this configuration: history, diff, rollback, promote and abort.
@@ -73,10 +78,11 @@ class HotConfig(Face, Generic[Model]):
         cache: str | Path | None = None,
         labels: Mapping[str, str] | None = None,
         instance: str | None = None,
-        debounce: float = 0.0,
-        debounce_max: float = 1.0,
-        resync: float = RESYNC_SECONDS,
+        debounce: float | timedelta = 0.0,
+        debounce_max: float | timedelta = 1.0,
+        resync: float | timedelta = RESYNC_SECONDS,
         store_schema: bool = True,
+        on_deleted: Literal["default", "keep"] = "default",
     ) -> None:
         self._inner = call(
             source.HotConfig,
@@ -93,6 +99,7 @@ class HotConfig(Face, Generic[Model]):
             debounce_max=debounce_max,
             resync=resync,
             store_schema=store_schema,
+            on_deleted=on_deleted,
         )
 
     @property
@@ -123,7 +130,7 @@ class HotConfig(Face, Generic[Model]):
         """Return the model's JSON schema, for editors and for checks elsewhere."""
         return call(self._inner.schema)
 
-    def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | None = None) -> Model:
+    def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | timedelta | None = None) -> Model:
         """Wait until a configuration is in force for which ``condition`` holds; return that configuration.
 
         Args:
@@ -135,7 +142,7 @@ class HotConfig(Face, Generic[Model]):
         """
         return run(self._inner.wait_for(answering(condition), timeout=timeout))
 
-    def wait_refused(self, count: int = 1, *, timeout: float | None = None) -> ConfigInvalidError:
+    def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
         """Wait until at least ``count`` configurations have been refused; return the last error."""
         return run(self._inner.wait_refused(count, timeout=timeout))
 
@@ -152,7 +159,7 @@ class HotConfig(Face, Generic[Model]):
         """
         return registering(call(self._inner.on_change, field), working)
 
-    def on_invalid(self, callback: Callable[[ConfigInvalidError], None]) -> Callable[[ConfigInvalidError], None]:
+    def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Have ``callback(error)`` called when a configuration is refused; usable as a decorator. It must not block."""
         call(self._inner.on_invalid, telling(callback))
         return callback
@@ -164,7 +171,7 @@ class HotConfig(Face, Generic[Model]):
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Validate and store a configuration, with an entry in its history; return its version.
 
@@ -177,7 +184,7 @@ class HotConfig(Face, Generic[Model]):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            ConfigInvalidError: it does not fit the model.
+            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
             ConfigConflictError: somebody else stored another version meanwhile, or this instance uses a staged release.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """
@@ -191,7 +198,7 @@ class HotConfig(Face, Generic[Model]):
         labels: Mapping[str, str] | None = None,
         why: str = "",
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Validate a configuration and give it to some instances only; return its version.
 
@@ -204,7 +211,7 @@ class HotConfig(Face, Generic[Model]):
             why: The reason; likewise the others as in :meth:`publish`.
 
         Raises:
-            ConfigInvalidError: it does not fit the model.
+            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
             ConfigConflictError: somebody else staged another one meanwhile.
         """
         return run(self._inner.stage(value, percent=percent, labels=labels, why=why, who=who, timeout=timeout))

@@ -9,7 +9,9 @@ from recipes.sync.bridge import Face, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+    from datetime import timedelta
 
+    from recipes._base.models import Storable
     from recipes.client.types import Json
     from recipes.config.document import DocumentFormat, Path
     from recipes.config.records import ConfigVersion, StagedRelease
@@ -40,17 +42,17 @@ class ConfigStore(Face):
 
     def publish(
         self,
-        document: str,
+        document: Storable,
         *,
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Store a new document; return its version.
 
         Args:
-            document: The document.
+            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
             why: The reason, for the history.
             who: Who does it; user and host by default.
             expect_version: The version that the document is meant to replace, 0 for "there is none"; by default the
@@ -71,7 +73,7 @@ class ConfigStore(Face):
         why: str = "",
         who: str | None = None,
         expect_version: int | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Store an old version's document as a new version; return that.
 
@@ -85,24 +87,24 @@ class ConfigStore(Face):
         """
         return run(self._inner.rollback(version, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
-    def staged(self, *, timeout: float | None = None) -> StagedRelease | None:
+    def staged(self, *, timeout: float | timedelta | None = None) -> StagedRelease | None:
         """Return the staged release, None when there is none."""
         return run(self._inner.staged(timeout=timeout))
 
     def stage(
         self,
-        document: str,
+        document: Storable,
         *,
         percent: float = 100.0,
         labels: Mapping[str, str] | None = None,
         why: str = "",
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Give a document to some instances only; return its version. It replaces an earlier staged release.
 
         Args:
-            document: The document.
+            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
             percent: To this share of the instances.
             labels: To those that have all of these labels.
             why: The reason; likewise the others as in :meth:`publish`.
@@ -119,7 +121,7 @@ class ConfigStore(Face):
         percent: float = 100.0,
         labels: Mapping[str, str] | None = None,
         who: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Change whom the staged release is for; return its new version. The arguments are those of :meth:`stage`.
 
@@ -129,7 +131,7 @@ class ConfigStore(Face):
         """
         return run(self._inner.widen(percent=percent, labels=labels, who=who, timeout=timeout))
 
-    def promote(self, *, why: str = "", who: str | None = None, timeout: float | None = None) -> int:
+    def promote(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> int:
         """Put the staged document in force for all, and end the staged release; return the new version.
 
         Raises:
@@ -138,7 +140,7 @@ class ConfigStore(Face):
         """
         return run(self._inner.promote(why=why, who=who, timeout=timeout))
 
-    def abort(self, *, why: str = "", who: str | None = None, timeout: float | None = None) -> None:
+    def abort(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> None:
         """End the staged release; its instances go back to what all others use.
 
         Raises:
@@ -162,11 +164,11 @@ class ConfigStore(Face):
     def key(self) -> str:
         return self._inner.key
 
-    def current(self, *, timeout: float | None = None) -> ConfigVersion | None:
+    def current(self, *, timeout: float | timedelta | None = None) -> ConfigVersion | None:
         """Return the version in force, None when there is none."""
         return run(self._inner.current(timeout=timeout))
 
-    def history(self, *, limit: int = 20, timeout: float | None = None) -> list[ConfigVersion]:
+    def history(self, *, limit: int = 20, timeout: float | timedelta | None = None) -> list[ConfigVersion]:
         """Return the newest entries, newest first.
 
         Args:
@@ -175,7 +177,7 @@ class ConfigStore(Face):
         """
         return run(self._inner.history(limit=limit, timeout=timeout))
 
-    def version(self, version: int, *, timeout: float | None = None) -> ConfigVersion:
+    def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
         """Return one version.
 
         Raises:
@@ -183,7 +185,7 @@ class ConfigStore(Face):
         """
         return run(self._inner.version(version, timeout=timeout))
 
-    def diff(self, old: int, new: int | None = None, *, timeout: float | None = None) -> str:
+    def diff(self, old: int, new: int | None = None, *, timeout: float | timedelta | None = None) -> str:
         """Return how two versions differ, as a unified diff with secrets hidden; empty when they do not.
 
         Args:
@@ -200,11 +202,11 @@ class ConfigStore(Face):
         """Return the document of a version with its secrets hidden."""
         return call(self._inner.show, entry)
 
-    def schema(self, *, timeout: float | None = None) -> dict[str, Json] | None:
+    def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the JSON schema that a program stored for its configuration, None when there is none."""
         return run(self._inner.schema(timeout=timeout))
 
-    def check(self, document: str, *, timeout: float | None = None) -> SchemaReport:
+    def check(self, document: str, *, timeout: float | timedelta | None = None) -> SchemaReport:
         """Compare a document with the schema that a program stored, before it is published.
 
         Raises:
@@ -212,11 +214,11 @@ class ConfigStore(Face):
         """
         return run(self._inner.check(document, timeout=timeout))
 
-    def refusals(self, *, timeout: float | None = None) -> list[ConfigRefusal]:
+    def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return which instances refused the version in force or the staged release, and why."""
         return run(self._inner.refusals(timeout=timeout))
 
-    def wait_refusals(self, version: int, *, seconds: float = 1.0) -> list[ConfigRefusal]:
+    def wait_refusals(self, version: int, *, seconds: float | timedelta = 1.0) -> list[ConfigRefusal]:
         """Give the instances time to look at a new version; return which refused it.
 
         An empty list says that none did so in that time: instances that are away, or that wait for more changes before

@@ -1,0 +1,164 @@
+"""Configurations that would silently be something else than was meant."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from datetime import time, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field, create_model
+
+from recipes import Client, ConfigInvalidError, HotConfig, sync
+from recipes.config.binding import Binding
+from recipes.config.document import read_document, write_document
+from recipes.config.schema import problems
+
+SECONDS = 30
+
+
+class Settings(BaseModel):
+    size: int | None = 4
+
+
+@pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
+@pytest.mark.parametrize("option", [{"validation_alias": "SIZE"}, {"serialization_alias": "SIZE"}, {"exclude": True}])
+def test_a_field_that_would_be_reset_is_named(format: Any, option: dict[str, Any]) -> None:
+    pool = create_model("Pool", size=(int, Field(default=4, **option)))
+    model = create_model("App", pool=(pool, pool()))
+    with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
+        Binding("app", model, format).write(model(pool={"size": 50, "SIZE": 50}))
+
+
+def test_none_that_toml_would_turn_into_the_default_is_refused() -> None:
+    with pytest.raises(ConfigInvalidError, match="cannot say None"):
+        Binding("app", Settings, "toml").write(Settings(size=None))
+
+
+@pytest.mark.parametrize("value", [{"size": 8}, Settings().model_copy(update={"size": "8"})])
+def test_what_only_changes_its_type_is_published(value: Any) -> None:
+    binding = Binding("app", Settings, "json")
+    assert binding.read({b"": binding.write(value).encode()}) == Settings(size=8)
+
+
+@pytest.mark.parametrize(
+    ("kind", "written", "meant"),
+    [
+        (time, "22:30", time(22, 30)),
+        (time | None, "22:30:15.5", time(22, 30, 15, 500_000)),
+        (dict[str, list[time]], "{mon: [22:30]}", {"mon": [time(22, 30)]}),
+        (str, "8022:22", "8022:22"),
+        (tuple[int, time], "[1:30, 10:30]", (90, time(10, 30))),
+        (timedelta, "10:30", timedelta(minutes=10, seconds=30)),
+    ],
+)
+def test_the_model_says_what_digits_with_colons_are(kind: Any, written: str, meant: object) -> None:
+    binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
+    plain = read_document(f"at: {written}", "yaml")
+    assert problems(plain, binding.schema()) == []
+    for document in (f"at: {written}", write_document(plain, "yaml")):
+        assert binding.read({b"": document.encode()}).at == meant
+
+
+def test_an_hour_of_one_digit_is_refused_by_programs_and_beforehand() -> None:
+    binding = Binding("app", create_model("App", at=(time, ...)), "yaml")
+    assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema())[0]
+    with pytest.raises(ConfigInvalidError, match="at: "):
+        binding.read({b"": b"at: 9:30"})
+
+
+@pytest.mark.parametrize(
+    ("document", "said"),
+    [
+        ('```json\n{"size": 1}\n```', "line 1 is a Markdown fence"),
+        ('{\n"size": 1 // it\'s small\n}', "line 2 has a comment"),
+        ("# sizes\n{}", "line 1 has a comment"),
+        ('{"url": "a//b#c",\n"size": 1,\n}', "line 2 has a trailing comma"),
+        ("{'color': '#fff'}", "single quotation marks"),
+        ('{"text": ",} // ```" "size": 1}', "line 1 column"),
+    ],
+)
+def test_what_is_nearly_json_is_told_why_it_is_not(document: str, said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        read_document(document, "json")
+    with pytest.raises(ConfigInvalidError, match=said):
+        Binding("app", Settings, "json").read({b"": document.encode()})
+
+
+def config_of(kv: Client, **options: Any) -> HotConfig[Settings]:
+    return HotConfig(kv, "app", model=Settings, default=Settings(), **options)
+
+
+async def in_force(config: HotConfig[Settings], size: int) -> None:
+    await config.wait_for(lambda settings: settings.size == size, timeout=SECONDS)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("tree", [False, True])
+async def test_a_deletion_is_told_or_refused(kv: Client, tree: bool, caplog: pytest.LogCaptureFixture) -> None:
+    async with config_of(kv, tree=tree) as plain, config_of(kv, tree=tree, on_deleted="keep") as keeping:
+        assert keeping.last_error is None
+        await plain.publish(Settings(size=8))
+        await in_force(plain, 8)
+        await in_force(keeping, 8)
+        await kv.delete("app/size" if tree else "app")
+        await in_force(plain, 4)
+        assert caplog.text.count("was deleted: the default is in force") == 1
+        assert (await keeping.wait_refused(timeout=SECONDS)).reason == "it was deleted"
+        async with config_of(kv, tree=tree, on_deleted="keep") as restarted:
+            assert restarted.current.size == keeping.current.size == 8
+            assert restarted.last_error is not None
+        await keeping.publish(keeping.current)
+        await keeping.wait_for(lambda _: keeping.last_error is None, timeout=SECONDS)
+
+
+@pytest.mark.asyncio
+async def test_the_cache_keeps_what_was_deleted_without_a_history(kv: Client, tmp_path: Path) -> None:
+    await kv.put("app", '{"size": 8}')
+    for _ in range(3):
+        async with config_of(kv, on_deleted="keep", cache=tmp_path / "cache") as config:
+            assert config.current.size == 8
+            await kv.delete("app")
+            await config.wait_refused(timeout=SECONDS)
+
+
+@pytest.mark.asyncio
+async def test_an_aborted_release_is_no_deletion(kv: Client) -> None:
+    async with config_of(kv, on_deleted="keep", labels={"ring": "first"}) as config:
+        await config.stage(Settings(size=8), labels={"ring": "first"})
+        await in_force(config, 8)
+        await config.store.abort()
+        await in_force(config, 4)
+
+
+@pytest.mark.asyncio
+async def test_callbacks_go_on_after_a_stray_cancellation_and_end_with_one_that_closes(kv: Client) -> None:
+    called: asyncio.Queue[str] = asyncio.Queue()
+    async with config_of(kv) as config:
+        with pytest.raises(TypeError, match=r"@config\.on_change\(\)"):
+            config.on_change(print)
+
+        @config.on_change()
+        async def cancelled(old: Settings, new: Settings) -> None:
+            raise asyncio.CancelledError
+
+        @config.on_change()
+        async def restart(old: Settings, new: Settings) -> None:
+            await config.close()
+            called.put_nowait("closed")
+
+        config.on_change()(lambda old, new: called.put_nowait("too late"))
+        await config.publish(Settings(size=8))
+        assert await asyncio.wait_for(called.get(), SECONDS) == "closed"
+    assert called.empty()
+
+
+def test_a_blocking_callback_may_close_its_configuration(endpoint: str, namespace: str) -> None:
+    closed = threading.Event()
+    with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
+        config = sync.HotConfig(kv, "app", model=Settings, default=Settings()).open()
+        config.on_change()(lambda old, new: (config.close(), closed.set()))
+        config.publish(Settings(size=8))
+        assert closed.wait(SECONDS)
