@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from datetime import timedelta
 from typing import Self
 
 from kvserver.proto import kv_pb2
@@ -39,7 +40,8 @@ class RateLimiter(Openable):
     """At most so many calls a second, over all processes that use the same name.
 
     In any span of time there are at most ``rate`` calls a second, plus ``burst``, plus one for each process. Busy
-    processes get what idle ones leave. A process joins at its first call, which takes about half a second longer.
+    processes get what idle ones leave. A process joins when it is opened, or else at its first call, and earns calls
+    from half a second later on: open it at the start if the first :meth:`try_acquire` is to pass.
 
     Args:
         client: The client; limits are below its namespace.
@@ -56,7 +58,9 @@ class RateLimiter(Openable):
             await send(letter)
     """
 
-    def __init__(self, client: Client, name: str, rate: float, *, burst: int | None = None, ttl: int = 10) -> None:
+    def __init__(
+        self, client: Client, name: str, rate: float, *, burst: int | None = None, ttl: int | timedelta = 10
+    ) -> None:
         self.name = plain_name("limit", name)
         self.rate = number("rate", rate, most=RATE_MAX, unit="calls a second")
         self._burst = BURST_SECONDS * rate if burst is None else float(whole_number("burst", burst))
@@ -88,7 +92,7 @@ class RateLimiter(Openable):
 
     # calls
 
-    async def acquire(self, calls: int = 1, *, timeout: float | None = None) -> None:
+    async def acquire(self, calls: int = 1, *, timeout: float | timedelta | None = None) -> None:
         """Wait until a call may be made, first come, first served.
 
         Args:
@@ -133,10 +137,7 @@ class RateLimiter(Openable):
     def _take(self, calls: int) -> bool:
         if self._closed:
             raise RuntimeError(f"{self!r} is closed")
-        share = self.share
-        most = self._most(share)
-        self._allowance.grow(now(), share, most)
-        if self._allowance.take(calls, most):
+        if self._allowance.take(calls, self._most(self._accrue())):
             return True
         if self._demand.wanted < self.rate:
             self._wanting.tell()
@@ -164,7 +165,13 @@ class RateLimiter(Openable):
     @property
     def share(self) -> float:
         """How many calls a second this process may make at present; 0 before it has joined."""
-        return self._settled.at(now())
+        return self._accrue()
+
+    def _accrue(self) -> float:
+        """Credit the time that has passed, each part of it at the share of that time; return the present share."""
+        for moment, share in self._settled.steps(now()):
+            self._allowance.grow(moment, share, self._most(share))
+        return share
 
     def _keys_changed(self, changes: list[Change]) -> None:
         key = self._client.namespace + self._key.encode()
@@ -178,7 +185,9 @@ class RateLimiter(Openable):
                 self._told = ""
                 self._wanting.tell()
         if key in self._wishes:
+            self._accrue()
             self._settled.update(now(), fair_share(self.rate, self._wishes, key))
+            self._accrue()
             self._changed.tell()
 
     def _keys_failed(self, error: ClientError) -> None:

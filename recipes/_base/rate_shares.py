@@ -9,7 +9,7 @@ seen what made it larger, so the limit also holds while shares change.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TypeVar
 
 Name = TypeVar("Name", str, bytes)
@@ -83,6 +83,14 @@ class SettledShare:
             changes.popleft()
         return min(share for _, share in changes)
 
+    def steps(self, now: float) -> Iterator[tuple[float, float]]:
+        """Yield each moment since the last look at which a share settled, then the present; with what may be used."""
+        changes = self._changes
+        while len(changes) > 1 and (moment := changes[1][0] + SETTLE_SECONDS) <= now:
+            changes.popleft()
+            yield moment, min(share for _, share in changes)
+        yield now, self.at(now)
+
     def settles_in(self, now: float) -> float | None:
         """Return the seconds until what may be used can be more, None when nothing has changed lately."""
         return self._changes[1][0] + SETTLE_SECONDS - now if len(self._changes) > 1 else None
@@ -95,19 +103,17 @@ class Allowance:
         now: The present; there is none yet.
     """
 
-    __slots__ = ("_calls", "_rate", "_since")
+    __slots__ = ("_calls", "_most", "_rate", "_since")
 
     def __init__(self, now: float) -> None:
         self._calls = 0.0
-        self._rate = 0.0
+        self._rate = self._most = 0.0
         self._since = now
 
     def grow(self, now: float, rate: float, most: float) -> None:
-        """Add what came since the last time, at the rate that was in force; ``rate`` is from now on."""
-        if self._calls < most:
-            self._calls = min(most, self._calls + (now - self._since) * self._rate)
-        self._since = now
-        self._rate = rate
+        """Add what came since the last time, on the terms in force then; ``rate`` and ``most`` are from now on."""
+        self._calls = min(most, self._most, self._calls + (now - self._since) * self._rate)
+        self._since, self._rate, self._most = now, rate, most
 
     def take(self, calls: int, most: float) -> bool:
         """Take so many calls if they are there. More than ``most`` are taken once that many are there, and owed."""

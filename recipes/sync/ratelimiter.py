@@ -8,6 +8,7 @@ from recipes import ratelimiter as source
 from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.sync.client import Client
@@ -17,7 +18,8 @@ class RateLimiter(Face):
     """At most so many calls a second, over all processes that use the same name.
 
     In any span of time there are at most ``rate`` calls a second, plus ``burst``, plus one for each process. Busy
-    processes get what idle ones leave. A process joins at its first call, which takes about half a second longer.
+    processes get what idle ones leave. A process joins when it is opened, or else at its first call, and earns calls
+    from half a second later on: open it at the start if the first :meth:`try_acquire` is to pass.
 
     Args:
         client: The client; limits are below its namespace.
@@ -36,7 +38,9 @@ class RateLimiter(Face):
 
     _inner: source.RateLimiter
 
-    def __init__(self, client: Client, name: str, rate: float, *, burst: int | None = None, ttl: int = 10) -> None:
+    def __init__(
+        self, client: Client, name: str, rate: float, *, burst: int | None = None, ttl: int | timedelta = 10
+    ) -> None:
         self._inner = call(source.RateLimiter, inner_client(client), name, rate, burst=burst, ttl=ttl)
 
     @property
@@ -49,7 +53,7 @@ class RateLimiter(Face):
         """Calls a second of all processes together; the same in each."""
         return self._inner.rate
 
-    def acquire(self, calls: int = 1, *, timeout: float | None = None) -> None:
+    def acquire(self, calls: int = 1, *, timeout: float | timedelta | None = None) -> None:
         """Wait until a call may be made, first come, first served.
 
         Args:

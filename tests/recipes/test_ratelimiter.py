@@ -232,3 +232,27 @@ async def test_bad_arguments(kv: Client) -> None:
         RateLimiter(kv, "a/b", 1)
     with pytest.raises(ValueError, match="calls=0"):
         await RateLimiter(kv, "api", 1).acquire(0)
+
+
+def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
+    settled, allowance = SettledShare(0.0), Allowance(0.0)
+    settled.update(1.0, 2.0)
+    for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
+        allowance.grow(moment, share, 100)
+    assert sum(allowance.take(1, 100) for _ in range(100)) == 6
+
+
+def test_calls_that_were_saved_shrink_with_the_share() -> None:
+    allowance = Allowance(0.0)
+    allowance.grow(0.0, 100, 20)
+    allowance.grow(1.0, 100, 20)
+    allowance.grow(1.0, 25, 5)
+    assert sum(allowance.take(1, 5) for _ in range(20)) == 5
+
+
+@pytest.mark.asyncio
+async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with RateLimiter(kv, "alerts", 0.01) as limiter:
+        await until(iter(lambda: bool(limiter._wishes), True))
+        monkeypatch.setattr("recipes.ratelimiter.now", lambda: now() + 101)
+        assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]
