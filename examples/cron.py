@@ -12,25 +12,22 @@ from __future__ import annotations
 import asyncio
 
 from examples.running import run
-from recipes import Client, Cron
+from recipes import Client, Cron, Fire
 
 
 async def main(kv: Client) -> None:
     """Run something every second, in two processes, until it has run twice."""
     times = []
-    enough = asyncio.Event()
+    # Every second; or "0 3 * * mon-fri".
+    processes = [Cron(kv, "examples-report", 1) for _ in range(2)]
 
-    async def process() -> None:
-        async for fire in Cron(kv, "examples-report", 1):  # or "0 3 * * mon-fri"
-            times.append(fire.time)
-            if len(times) >= 2:
-                enough.set()
+    async def report(fire: Fire) -> None:
+        times.append(fire.time)
+        if len(times) == 2:
+            for cron in processes:
+                cron.stop()
 
-    processes = [asyncio.create_task(process()) for _ in range(2)]
-    await enough.wait()
-    for task in processes:
-        task.cancel()
-    await asyncio.wait(processes)
+    await asyncio.gather(*(cron.run(report) for cron in processes))
     print(
         f"the job ran at {len(set(times[:2]))} different times, "
         f"though {len(processes)} processes wait for them"

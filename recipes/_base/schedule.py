@@ -15,7 +15,7 @@ from datetime import UTC, date, datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Protocol
 
-from recipes._base.arguments import whole_number
+from recipes._base.arguments import whole_seconds
 
 DAYS_AHEAD_MAX = 40 * 366
 """How far the next time is looked for: 29 February may be 8 years away, and 40 until it is a Sunday too."""
@@ -33,6 +33,15 @@ _ALIASES = {
 }
 _MONTHS = ("", "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+
+_ROUNDS = {
+    "minute": (60, "hour", "minutes"),
+    "hour": (24, "day", "hours"),
+    "day": (31, "month", "days"),
+    "month": (12, "year", "months"),
+    "weekday": (7, "week", "days"),
+}
+"""By field: after how many steps it begins anew, what that span is called, and what it counts."""
 
 
 class Schedule(Protocol):
@@ -54,8 +63,8 @@ class Every:
     '2026-01-01T13:00:00+00:00'
     """
 
-    def __init__(self, seconds: int) -> None:
-        self._seconds = whole_number("every", seconds, most=INTERVAL_SECONDS_MAX)
+    def __init__(self, seconds: int | timedelta) -> None:
+        self._seconds = whole_seconds("every", seconds, most=INTERVAL_SECONDS_MAX)
 
     def next(self, after: datetime) -> datetime:
         """Return the first time after ``after``."""
@@ -74,6 +83,9 @@ class CronExpression:
     Args:
         expression: Five fields, or a word with ``@``.
         zone: Where its hours are.
+
+    Attributes:
+        surprises: Where it does not do what it seems to say, each with how to say that.
 
     Raises:
         ValueError: it cannot be read, or never comes.
@@ -95,6 +107,7 @@ class CronExpression:
             )
         self._expression = expression
         self._zone = zone
+        self.surprises: list[str] = []
         self._minutes = self._field("minute", fields[0], 0, 59)
         self._hours = self._field("hour", fields[1], 0, 23)
         self._days = self._field("day", fields[2], 1, 31)
@@ -123,6 +136,15 @@ class CronExpression:
             if not least <= first <= last <= most or step < 1:
                 raise ValueError(f"cron expression {self._expression!r}: {name} {part!r} is not within {least}-{most}")
             found.update(range(first, last + 1, step))
+            length, span, unit = _ROUNDS[name]
+            if step > length:
+                advice = f"give timedelta({unit}={step}) as the schedule"
+                if name == "month" or timedelta(**{unit: 1}).total_seconds() * step > INTERVAL_SECONDS_MAX:
+                    advice = "let the job look at fire.time and leave out the times between"
+                self.surprises.append(
+                    f"cron expression {self._expression!r}: {part!r} means once every {span}, at {name} {first}, since "
+                    f"steps begin anew each {span}; for every {step} {unit}, {advice}"
+                )
         return found
 
     def next(self, after: datetime) -> datetime:

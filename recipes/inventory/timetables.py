@@ -21,7 +21,7 @@ class Timetable:
         job: Its name.
         last: The latest time that was taken.
         running: How many runs are under way, as far as that is known.
-        waiting: How many lost their process and wait for another one.
+        waiting: How many failed or lost their process, and wait to be begun again.
     """
 
     job: str
@@ -37,7 +37,8 @@ class CronRun:
     Attributes:
         time: When it was due, in UTC.
         process: Who took it.
-        state: ``running``, ``waiting``, ``ended``, ``given up``, or "" where nobody keeps track.
+        state: ``running``, ``waiting``, ``ended``, ``failed``, ``skipped``, ``given up``,
+            or "" where nobody keeps track.
         seconds: How long it took, None when that is not known.
         tries: How often it was begun, None when nobody counts.
     """
@@ -94,7 +95,9 @@ async def runs(client: Client, job: str) -> list[CronRun]:
         tries: int | None = None
         if time in begun:
             process, tries = begun[time]
-            state = "running" if time in claimed else "waiting"
+            state = "waiting"
+        if time in claimed:
+            state = "running"
         state = state.replace(GIVEN_UP, "given up")
         found.append(CronRun(time, process.partition(" ")[0], state, _number(seconds), tries))
     return found

@@ -2,16 +2,21 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+import pytest_asyncio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recipes import Client, Cron, Fire, Put
+from recipes import Client, Cron, Fire, OutcomeUnknownError, Put
 from recipes import cron as cron_module
+from recipes._base.begun_runs import BegunRuns
 from recipes._base.schedule import CronExpression, Every
+from recipes.inventory.timetables import runs
 from tests.recipes.conftest import Connect
 
 SECONDS = 30
@@ -384,3 +389,186 @@ async def test_forked_children_take_each_time_once(endpoint: str, namespace: str
     )
     output, _ = await asyncio.wait_for(process.communicate(), SECONDS)
     assert sorted(output.decode().splitlines()) == ["child did not take", "child took"]
+
+
+@pytest.mark.parametrize(
+    ("expression", "said"),
+    [
+        ("*/90 * * * *", r"once every hour, at minute 0.*timedelta\(minutes=90\)"),
+        ("0 */36 * * *", r"once every day.*timedelta\(hours=36\)"),
+        ("0 0 */45 * *", r"once every month.*timedelta\(days=45\)"),
+        ("0 0 1 */18 *", r"once every year.*fire\.time"),
+    ],
+)
+def test_a_step_beyond_its_field_is_warned_of(expression: str, said: str) -> None:
+    with pytest.warns(UserWarning, match=said):
+        Cron(Client("127.0.0.1:0"), "report", expression)
+
+
+def test_a_step_that_fills_its_field_means_what_it_says() -> None:
+    assert not CronExpression("*/60 */24 * */12 */7").surprises
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("noticed_by", ["the dropped timetable", "the failed task"])
+async def test_a_bare_loop_that_fails_gives_its_run_to_another(kv: Client, clock: Clock, noticed_by: str) -> None:
+    clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
+    kept = Cron(kv, "report", "0 3 * * *", retry=True) if noticed_by == "the failed task" else None
+
+    async def loop() -> None:
+        async for _ in kept or Cron(kv, "report", "0 3 * * *", retry=True):
+            raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await (asyncio.create_task(loop()) if kept else loop())
+    async with Cron(kv, "report", "0 3 * * *", retry=True) as other:
+        assert (await other.next(timeout=SECONDS)).tries == 2
+
+
+# run()
+
+
+class Machines:
+    """Two processes that run one job every night; the test says how each run ends."""
+
+    def __init__(self, kv: Client, clock: Clock) -> None:
+        self._kv = kv
+        self.clock = clock
+        self.begun: asyncio.Queue[tuple[Fire, asyncio.Future[None]]] = asyncio.Queue()
+        self._running: dict[Cron, asyncio.Task[None]] = {}
+
+    def start(self, *, retry: bool = False, **options: Any) -> None:
+        for _ in range(2):
+            cron = Cron(self._kv, "report", "0 3 * * *", retry=retry, ttl=5)
+            self._running[cron] = asyncio.create_task(cron.run(self._handle, drain=0, **options))
+
+    async def _handle(self, fire: Fire) -> None:
+        end = asyncio.get_running_loop().create_future()
+        self.begun.put_nowait((fire, end))
+        await end
+
+    async def begins(self, day: int, tries: int = 1) -> asyncio.Future[None]:
+        fire, end = await asyncio.wait_for(self.begun.get(), SECONDS)
+        assert (fire.time.day, fire.tries) == (day, tries)
+        return end
+
+    async def nothing_begins(self) -> None:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(self.begun.get(), 0.1)
+
+    async def show(self, *states: str) -> None:
+        async with asyncio.timeout(SECONDS), self._kv.watch("fires", prefix=True) as events:
+            while tuple(run.state for run in reversed(await runs(self._kv, "report"))) != states:
+                await events.next()
+
+    async def stop(self) -> None:
+        while self._running:
+            cron, task = self._running.popitem()
+            cron.stop()
+            await task
+
+
+@pytest_asyncio.fixture
+async def machines(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
+    monkeypatch.setattr(cron_module, "SLEEP_SECONDS_MAX", 0.02)  # the clock is set by hand
+    clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
+    made = Machines(kv, clock)
+    yield made
+    await made.stop()
+
+
+@pytest.mark.asyncio
+async def test_a_time_is_skipped_while_a_run_is_under_way_and_a_failure_ends_one_run(machines: Machines) -> None:
+    machines.start()
+    first = await machines.begins(1)
+    machines.clock.now += timedelta(days=1)
+    await machines.show("running", "skipped")
+    first.set_exception(ConnectionError())
+    await machines.show("failed", "skipped")
+    machines.clock.now += timedelta(days=1)
+    (await machines.begins(3)).set_result(None)
+    await machines.show("failed", "skipped", "ended")
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("too_long", [False, True])
+async def test_a_time_may_wait_for_the_run_before_it_until_it_is_late(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, too_long: bool
+) -> None:
+    waits = asyncio.Event()
+    wait_for_end = BegunRuns.wait_for_end
+    monkeypatch.setattr(BegunRuns, "wait_for_end", lambda *args: waits.set() or wait_for_end(*args))
+    machines.start(overlap="wait")
+    first = await machines.begins(1)
+    machines.clock.now += timedelta(days=1)
+    await asyncio.wait_for(waits.wait(), SECONDS)
+    assert machines.begun.empty()
+    if too_long:
+        machines.clock.now += timedelta(minutes=1)
+        await machines.show("running", "skipped")
+    else:
+        first.set_result(None)
+        await machines.begins(2)
+
+
+@pytest.mark.asyncio
+async def test_runs_may_be_allowed_to_overlap(machines: Machines) -> None:
+    machines.start(overlap="allow")
+    for day in (1, 2, 3):
+        await machines.begins(day)
+        machines.clock.now += timedelta(days=day < 3)
+    await machines.show("running", "running", "running")
+
+
+@pytest.mark.asyncio
+async def test_a_failed_run_is_begun_again_after_its_pause_and_never_beside_another(machines: Machines) -> None:
+    machines.start(retry=True, retry_delay=timedelta(hours=25))
+    (await machines.begins(1)).set_exception(ConnectionError())
+    await machines.show("waiting")
+    await machines.nothing_begins()
+    machines.clock.now += timedelta(days=1)
+    second = await machines.begins(2)
+    machines.clock.now += timedelta(hours=2)
+    await machines.nothing_begins()
+    second.set_result(None)
+    (await machines.begins(1, tries=2)).set_result(None)
+    await machines.show("ended", "ended")
+
+
+@pytest.mark.asyncio
+async def test_a_run_that_always_hangs_is_given_up(machines: Machines) -> None:
+    machines.start(retry=True, retry_delay=0, timeout=0.01)
+    await machines.show("given up")
+    assert machines.begun.qsize() == 5
+
+
+@pytest.mark.asyncio
+async def test_a_run_whose_session_is_lost_is_cancelled_and_begun_again(kv: Client, machines: Machines) -> None:
+    machines.start(retry=True)
+    first = await machines.begins(1)
+    (claim,) = await kv.range("fires.claims/", prefix=True)
+    await kv.revoke_lease(claim.lease_id)
+    await machines.begins(1, tries=2)
+    await asyncio.wait({first}, timeout=SECONDS)
+    assert first.cancelled()
+
+
+@pytest.mark.asyncio
+async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    txn = Client.txn
+    losses = [OutcomeUnknownError(14, "the connection broke")]
+
+    async def lossy(self: Client, **parts: Any) -> object:
+        result = await txn(self, **parts)
+        if parts.get("when") and result and losses:
+            raise losses.pop()
+        return result
+
+    monkeypatch.setattr(Client, "txn", lossy)
+    machines.start()
+    (await machines.begins(1)).set_result(None)
+    await machines.show("ended")
+    assert not losses
+    assert machines.begun.empty()
