@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from recipes._base.functions import perform
 from recipes.errors import SessionLostError
 from recipes.session import LostEvent
 
@@ -87,7 +88,7 @@ async def _work_on(partition: P, work: Callable[[P], Awaitable[None]], drain: fl
                     else:
                         partition.revoked.add_callback(revoked)
                     try:
-                        await work(partition)
+                        await perform(work, partition)
                     finally:
                         ended = True
             except TimeoutError:

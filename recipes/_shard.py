@@ -16,11 +16,11 @@ from dataclasses import dataclass
 
 from recipes._base.in_time import closing
 from recipes._base.lifecycle import News
+from recipes._base.models import to_value
 from recipes._dealer import PASSING
 from recipes._progress import Backlog, Progress
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.client.unfinished import CUT_OFF
@@ -424,7 +424,7 @@ class Shard:
             aside = backlog.aside[0]
             message = aside.message
             letter = self._settings.letters.letter(aside)
-            size += sum(len(to_bytes(put.value)) for put in letter)
+            size += sum(len(to_value(put.value)) for put in letter)
             if self._letters and size > LETTER_BYTES_MAX:
                 return
             self._letters += letter

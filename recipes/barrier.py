@@ -5,6 +5,8 @@ Its key is ``<name>``, the layout of the barrier of etcd's Go recipes.
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from recipes._base.arguments import check_client, default_owner
 from recipes._base.wait_until import wait_until
 from recipes.client.client import Client
@@ -34,7 +36,7 @@ class Barrier:
         if not self._key:
             raise ValueError("the name is empty")
 
-    async def hold(self, *, lease: LeaseLike | None = None, timeout: float | None = None) -> bool:
+    async def hold(self, *, lease: LeaseLike | None = None, timeout: float | timedelta | None = None) -> bool:
         """Put the barrier up.
 
         Args:
@@ -53,7 +55,7 @@ class Barrier:
         )
         return result.succeeded
 
-    async def release(self, *, timeout: float | None = None) -> bool:
+    async def release(self, *, timeout: float | timedelta | None = None) -> bool:
         """Take the barrier down, whoever put it up: everybody who waits goes on.
 
         Returns:
@@ -64,11 +66,11 @@ class Barrier:
         """
         return (await self._client.delete(self._key, timeout=timeout)).deleted > 0
 
-    async def is_held(self, *, timeout: float | None = None) -> bool:
+    async def is_held(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the barrier is up."""
         return await self._client.get(self._key, timeout=timeout) is not None
 
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until the barrier is down; return at once when it is.
 
         Args:

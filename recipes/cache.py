@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Literal, Self, TypeAlias
 from weakref import ref
 
 from recipes._base.arguments import Within
+from recipes._base.functions import ask
 from recipes._base.lifecycle import News, Openable, Reader
 from recipes._base.mirror import Change, Mirror
 from recipes.client.client import Client
@@ -70,7 +72,7 @@ class Changes(Reader):
         self._pending[change.key] = change
         self._news.tell()
 
-    async def next(self, *, timeout: float | None = None) -> CacheChange:
+    async def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
         """Return the next difference.
 
         Args:
@@ -178,7 +180,7 @@ class Cache(Openable):
         self._readers.add(ref(reader, self._readers.discard))
         return reader
 
-    async def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | None = None) -> Cache:
+    async def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | timedelta | None = None) -> Cache:
         """Wait until a condition holds, looking at each change.
 
         To read one's own write: ``await cache.wait_for(lambda cache: cache.revision >= result.revision)``.
@@ -193,7 +195,7 @@ class Cache(Openable):
         """
         self._mirror.wake()
         await self._news.wait_for(
-            lambda: condition(self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
+            lambda: ask(condition, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
         )
         return self
 
@@ -265,7 +267,7 @@ class CacheView(Openable):
         """For how long the view has been out of touch with the servers; 0 while it is in touch."""
         return self._cache.stale_seconds
 
-    async def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | None = None) -> Self:
+    async def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | timedelta | None = None) -> Self:
         """Wait until a condition holds, looking at each change.
 
         Args:
@@ -276,7 +278,7 @@ class CacheView(Openable):
             TimeoutError: it did not come true in time.
             ClientError: the servers refused to tell more.
         """
-        await self._cache.wait_for(lambda _: condition(self), timeout=timeout)
+        await self._cache.wait_for(lambda _: ask(condition, self), timeout=timeout)
         return self
 
     async def open(self) -> Self:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import whole_number
@@ -58,7 +59,7 @@ class DeadLetters:
         keep: Seconds that letters are kept; for ever when None.
     """
 
-    def __init__(self, client: Client, keys: TopicKeys, group: str, *, keep: float | None = None) -> None:
+    def __init__(self, client: Client, keys: TopicKeys, group: str, *, keep: float | timedelta | None = None) -> None:
         self._client = client
         self._keys = keys
         self._letters = f"topics.dead/{keys.name}/{group}/"
@@ -90,14 +91,14 @@ class DeadLetters:
 
     # for people
 
-    async def read(self, *, limit: int, timeout: float | None) -> list[DeadLetter]:
+    async def read(self, *, limit: int, timeout: float | timedelta | None) -> list[DeadLetter]:
         """Return letters, oldest first."""
         found = await self._client.range(
             self._letters, prefix=True, sort_by="create", limit=whole_number("limit", limit), timeout=timeout
         )
         return [await self._letter(item, timeout) for item in found]
 
-    async def _letter(self, item: KeyValue, timeout: float | None) -> DeadLetter:
+    async def _letter(self, item: KeyValue, timeout: float | timedelta | None) -> DeadLetter:
         record = json.loads(item.value)
         message_id = item.key.removeprefix(self._letters)
         value = to_bytes(record["value"])
@@ -107,7 +108,7 @@ class DeadLetters:
         message = Message(self._keys.name, message_id, record["offset"], value)
         return DeadLetter(message, record["tries"], record["error"])
 
-    async def revive(self, ids: Sequence[str], timeout: float | None) -> int:
+    async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
         """Have messages handled again: those with these ids, or all without any; return how many."""
         count = 0
         async for item in self._client.scan(self._letters, timeout=timeout):

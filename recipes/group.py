@@ -8,6 +8,7 @@ instance of a service does (:mod:`recipes.registration`).
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from types import MappingProxyType
 from typing import Literal, Self
 
@@ -73,7 +74,7 @@ class Group:
         self.name = plain_name("group", name)
         self._client = client
 
-    def join(self, member: str | None = None, *, data: str = "", ttl: int = 10) -> Membership:
+    def join(self, member: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Membership:
         """Return a membership: ``async with`` it, or ``await open()`` and ``close()`` it.
 
         Args:
@@ -99,8 +100,10 @@ class Membership(Openable):
         id: The member's name.
     """
 
-    def __init__(self, client: Client, group: str, member: str, data: str, ttl: int, format: MemberFormat) -> None:
-        check_ttl(ttl)
+    def __init__(
+        self, client: Client, group: str, member: str, data: str, ttl: int | timedelta, format: MemberFormat
+    ) -> None:
+        ttl = check_ttl(ttl)
         self.id = member
         self._registration = Registration(client, _instance(group, member, data), ttl, format, None, ttl / 3)
 
@@ -109,7 +112,7 @@ class Membership(Openable):
         """What others are to know about it."""
         return self._registration.instance.metadata["data"]
 
-    async def update(self, data: str, *, timeout: float | None = None) -> None:
+    async def update(self, data: str, *, timeout: float | timedelta | None = None) -> None:
         """Change the data, and wait until it is stored.
 
         Args:
@@ -121,7 +124,7 @@ class Membership(Openable):
         """
         await self._registration.update(metadata={"data": data}, timeout=timeout)
 
-    async def open(self, *, timeout: float | None = None) -> Self:
+    async def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Join, and wait until others can see it.
 
         Raises:
@@ -169,7 +172,7 @@ class MemberChanges(Reader):
     def __init__(self, changes: Changes) -> None:
         self._changes = changes
 
-    async def next(self, *, timeout: float | None = None) -> MemberChange:
+    async def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
         """Return the next change.
 
         Args:
@@ -205,7 +208,7 @@ class MemberFormat:
     def prefix(self, service: str) -> str:
         return f"{self._root}{service}{self._after}"
 
-    def encode(self, instance: Instance, ttl: int) -> bytes | None:
+    def encode(self, instance: Instance, ttl: int | timedelta) -> bytes | None:
         return instance.metadata["data"].encode()
 
     def decode(self, service: str, instance_id: str, value: bytes) -> Instance:

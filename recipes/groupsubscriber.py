@@ -21,10 +21,12 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
-from recipes._base.arguments import Within, number, plain_name, whole_number
+from recipes._base.arguments import Within, duration, plain_name, whole_number
+from recipes._base.functions import Handler
 from recipes._base.handling import Stoppable, handle
 from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import News, Openable
@@ -143,9 +145,9 @@ class GroupSubscriber(Openable):
         shards: int,
         replay: bool,
         tries: int,
-        ttl: int,
-        retry_delay: float | None = None,
-        keep: float | None = None,
+        ttl: int | timedelta,
+        retry_delay: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
     ) -> None:
         if "@" in group:
             raise ValueError(f"group name {group!r}: give a name without @")
@@ -162,7 +164,7 @@ class GroupSubscriber(Openable):
         self._partitioner = self._new_partitioner()
         self._retry_delay = RETRY_SECONDS_MIN
         if retry_delay is not None:
-            self._retry_delay = number("retry_delay", retry_delay, zero=True, unit="seconds")
+            self._retry_delay = duration("retry_delay", retry_delay, zero=True)
         self._runs = Stoppable()
         self._ready: deque[Shard] = deque()
         self._working: set[Shard] = set()
@@ -174,7 +176,7 @@ class GroupSubscriber(Openable):
     def _new_partitioner(self) -> Partitioner:
         return Partitioner(self._client, f"{self._keys.name}@{self.group}", self._shards, ttl=self._ttl)
 
-    async def next(self, *, timeout: float | None = None) -> Delivery:
+    async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
         """Return the next message to handle.
 
         Args:
@@ -240,11 +242,12 @@ class GroupSubscriber(Openable):
 
     async def run(
         self,
-        handler: Callable[[Message], Awaitable[None]],
+        handler: Callable[[Message], Awaitable[None] | None],
         *,
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        drain: float = DRAIN_SECONDS,
+        retry_delay: float | timedelta | None = None,
+        drain: float | timedelta = DRAIN_SECONDS,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Run ``handler(message)`` as a task for each message, until :meth:`stop`, a cancellation or Ctrl-C.
 
@@ -258,6 +261,8 @@ class GroupSubscriber(Openable):
             concurrency: How many messages are handled at a time.
             retry_delay: As for ``Topic.consume``, which says it when None.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
+                no limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
@@ -270,15 +275,14 @@ class GroupSubscriber(Openable):
             await topic.consume("billing").run(charge, concurrency=10)
         """
         if retry_delay is not None:
-            self._retry_delay = number("retry_delay", retry_delay, zero=True, unit="seconds")
+            self._retry_delay = duration("retry_delay", retry_delay, zero=True)
 
-        async def work(delivery: Delivery) -> None:
-            await handler(delivery.message)
+        work = Handler(handler, timeout)
 
         async def open_and_handle() -> None:
             if opened_here:
                 await self._open_when_possible()
-            await handle(self, work, concurrency=concurrency, drain=drain)
+            await handle(self, lambda delivery: work(delivery.message), concurrency=concurrency, drain=drain)
 
         opened_here = self._task is None
         try:
@@ -290,7 +294,7 @@ class GroupSubscriber(Openable):
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        If there is none, the next one returns at once. May be called by a signal's handler.
         """
         self._runs.stop()
 
@@ -305,7 +309,7 @@ class GroupSubscriber(Openable):
                 self._partitioner = self._new_partitioner()  # each is opened once
                 await backoff.pause()
 
-    async def dead_letters(self, *, limit: int = 100, timeout: float | None = None) -> list[DeadLetter]:
+    async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
         """Return messages that the group put aside, oldest first.
 
         Args:
@@ -314,7 +318,7 @@ class GroupSubscriber(Openable):
         """
         return await self._letters.read(limit=limit, timeout=timeout)
 
-    async def retry(self, *ids: str, timeout: float | None = None) -> int:
+    async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Have the group handle dead letters once more, with their tries forgotten: those with these ids, or all.
 
         The group need not be joined. Each comes to the member that has its shard, after others with the same key that

@@ -6,6 +6,7 @@ Key: ``<name>``, the last number that was given to anybody, a :mod:`counter <rec
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
@@ -49,7 +50,7 @@ class IdSequence:
         """Reserve a block of its own in a forked child: the present one is the parent's."""
         self._begin()
 
-    async def next(self, *, timeout: float | None = None) -> int:
+    async def next(self, *, timeout: float | timedelta | None = None) -> int:
         """Return a number that nobody else gets.
 
         Args:

@@ -6,7 +6,9 @@ agree; and ``<name>/open``, written in the same txn as the last count, the one k
 
 from __future__ import annotations
 
-from recipes._base.arguments import check_client, whole_number
+from datetime import timedelta
+
+from recipes._base.arguments import check_client, in_seconds, whole_number
 from recipes._base.contender import queue_prefix
 from recipes._base.queue_rules import agree_on_size
 from recipes._base.wait_until import wait_until
@@ -39,7 +41,7 @@ class CountDownLatch:
         self._remaining = Counter(client, self._base + b"remaining")
         self.count = whole_number("count", count)
 
-    async def count_down(self, *, timeout: float | None = None) -> int:
+    async def count_down(self, *, timeout: float | timedelta | None = None) -> int:
         """Count down by one, once, also when an answer is lost.
 
         Returns:
@@ -49,19 +51,19 @@ class CountDownLatch:
             SizeConflictError: others use the latch with another count.
             OutcomeUnknownError: the deadline passed before it was known whether it counted.
         """
-        await agree_on_size(self._client, self._base + b"size", self.count, f"{self}", timeout=timeout)
+        await agree_on_size(self._client, self._base + b"size", self.count, f"{self}", timeout=in_seconds(timeout))
         return await self._remaining.change(
             lambda left: max(0, (self.count if left is None else left) - 1),
             along=lambda left: () if left else (Put(self._open_key, ""),),
             timeout=timeout,
         )
 
-    async def remaining(self, *, timeout: float | None = None) -> int:
+    async def remaining(self, *, timeout: float | timedelta | None = None) -> int:
         """Return how many are left; 0 when it is open."""
         item = await self._client.get(self._base + b"remaining", timeout=timeout)
         return self.count if item is None else int(item.text)
 
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until it is open; return at once when it is.
 
         Args:
@@ -77,7 +79,7 @@ class CountDownLatch:
 
         await wait_until(self._client, look, puts=True, timeout=timeout, what=f"{self} is still closed")
 
-    async def reset(self, *, timeout: float | None = None) -> None:
+    async def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Close it, with the whole count before it again; also the way to a different count."""
         await self._client.delete(self._base, prefix=True, timeout=timeout)
 

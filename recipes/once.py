@@ -18,6 +18,7 @@ import logging
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from types import TracebackType
 
 from recipes._base.arguments import default_owner, plain_name
@@ -107,10 +108,10 @@ class Once:
         client: Client,
         name: str,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         retry: bool = False,
-        timeout: float | None = None,
-        keep: float | None = None,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
     ) -> None:
         self.name = plain_name("work", name)
         self.mine = False
@@ -142,11 +143,11 @@ class Once:
             raise RuntimeError(f"{self.name!r} was done by another process: look at once.mine first")
         self._record = self._next("begun", result)
 
-    async def is_done(self, *, timeout: float | None = None) -> bool:
+    async def is_done(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the work is done."""
         return Record.decode(await self._client.get(self._key, timeout=timeout)).state == "done"
 
-    async def reset(self, *, timeout: float | None = None) -> None:
+    async def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Forget that the work was begun or done: it may be done once more."""
         await self._client.delete(self._key, timeout=timeout)
 

@@ -25,13 +25,14 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from types import MappingProxyType, TracebackType
 from typing import Self
 
-from recipes._base.arguments import Within, plain_name, unique_owner, whole_number
-from recipes._base.arguments import number as checked_number
+from recipes._base.arguments import Within, duration, plain_name, unique_owner, whole_number
 from recipes._base.contender import Contender
+from recipes._base.functions import check_function
 from recipes._base.holding import Body, Held
 from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import News, Openable
@@ -143,8 +144,8 @@ class Partitioner(Openable):
         name: str,
         partitions: int,
         *,
-        ttl: int = 10,
-        settle: float = 0.2,
+        ttl: int | timedelta = 10,
+        settle: float | timedelta = 0.2,
         owner: str | None = None,
     ) -> None:
         self.name = plain_name("group", name)
@@ -153,7 +154,7 @@ class Partitioner(Openable):
         self._client = client
         self._base = f"partitions/{name}/"
         self._ttl = ttl
-        settle = checked_number("settle", settle, zero=True, unit="seconds")
+        settle = duration("settle", settle, zero=True)
         self._dealer = Dealer(client, name, self._base, partitions, settle, self._fail)
         self._session = Session(client, ttl=ttl)
         self._mirror = Mirror(
@@ -192,7 +193,7 @@ class Partitioner(Openable):
         """The generation of the assignment that this member knows, 0 before there is one."""
         return self._assignment.generation
 
-    async def next(self, *, timeout: float | None = None) -> Partition:
+    async def next(self, *, timeout: float | timedelta | None = None) -> Partition:
         """Return the next partition that fell to this member; the caller owes its release.
 
         Args:
@@ -226,7 +227,7 @@ class Partitioner(Openable):
             self._drop(self._new.popleft())
         return bool(self._new)
 
-    async def run(self, work: Callable[[Partition], Awaitable[None]], *, drain: float = 30.0) -> None:
+    async def run(self, work: Callable[[Partition], Awaitable[None]], *, drain: float | timedelta = 30.0) -> None:
         """Run ``work(partition)`` as a task for each partition of this member, until stopped, cancelled or closed.
 
         The task of a partition that is lost is cancelled. When ``work`` returns early, the member keeps the
@@ -239,8 +240,8 @@ class Partitioner(Openable):
         Raises:
             Exception: what ``work`` raised; the other tasks are cancelled then.
         """
-        checked_number("drain", drain, zero=True, unit="seconds")
-        await work_on_all(self, work, drain=drain)
+        drain = duration("drain", drain, zero=True)
+        await work_on_all(self, check_function("work", work), drain=drain)
 
     def stop(self) -> None:
         """End :meth:`run`: it has the work under way finish, as if all partitions were revoked, and returns.
@@ -412,7 +413,7 @@ class Partitioner(Openable):
 
     # life
 
-    async def open(self, *, timeout: float | None = None) -> Self:
+    async def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Join the group. Cancelling leaves nothing behind.
 
         Args:

@@ -25,6 +25,7 @@ import secrets
 import warnings
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Self
@@ -159,7 +160,7 @@ class Registration(Openable):
         tags: Sequence[str] | None = None,
         version: str | None = None,
         status: Status | str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Change parts of the record, and wait until it is stored.
 
@@ -187,7 +188,7 @@ class Registration(Openable):
         self._touch()
         await self.registered(timeout=timeout)
 
-    async def registered(self, *, timeout: float | None = None) -> None:
+    async def registered(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until the current record is stored under a live session.
 
         Raises:
@@ -352,7 +353,7 @@ class Registration(Openable):
 
     # life
 
-    async def open(self, *, timeout: float | None = None) -> Self:
+    async def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Register, and wait until the record is stored.
 
         With a health check that does not pass yet, or with ``wait=False``, return before: :meth:`registered` waits.

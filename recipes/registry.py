@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType
 
-from recipes._base.arguments import number
+from recipes._base.arguments import duration
 from recipes._base.healthcheck import Check
 from recipes.balancing import Ejection, Strategy
 from recipes.client.client import Client
@@ -47,11 +48,11 @@ class Registry:
         tags: Iterable[str] = (),
         version: str = "",
         status: Status | str = Status.UP,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         check: Check | None = None,
-        check_interval: float | None = None,
+        check_interval: float | timedelta | None = None,
         wait: bool = True,
-        drain: float = 0.0,
+        drain: float | timedelta = 0.0,
     ) -> Registration:
         """Return a registration, which registers the instance once it is entered: ``async with`` it.
 
@@ -96,9 +97,9 @@ class Registry:
             version,
             Status(status),
         )
-        check_ttl(ttl)
-        interval = ttl / 3 if check_interval is None else number("check_interval", check_interval, unit="seconds")
-        number("drain", drain, zero=True, unit="seconds")
+        ttl = check_ttl(ttl)
+        interval = ttl / 3 if check_interval is None else duration("check_interval", check_interval)
+        drain = duration("drain", drain, zero=True)
         return Registration(
             self._client,
             instance,

@@ -18,9 +18,12 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Literal, TypeAlias, TypeVar, get_args
 
 from recipes._base.arguments import check_client, check_timeout
+from recipes._base.functions import check_function, perform
+from recipes._base.models import Storable, to_value
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.keys import to_bytes
@@ -59,7 +62,7 @@ class Transaction:
         raw = to_bytes(key)
         write = self._writes.get(raw)
         if write is not None:
-            return to_bytes(write.value) if isinstance(write, Put) else None
+            return to_value(write.value) if isinstance(write, Put) else None
         if raw not in self._reads:
             self._reads[raw] = self._known[raw] if raw in self._known else await self._read(raw)
         item = self._reads[raw]
@@ -74,9 +77,9 @@ class Transaction:
         self.revision = self.revision or found.revision
         return found.first
 
-    def put(self, key: str | bytes, value: str | bytes, *, lease: LeaseLike | None = None) -> None:
+    def put(self, key: str | bytes, value: Storable, *, lease: LeaseLike | None = None) -> None:
         """Write a key at the end, if the transaction succeeds."""
-        self._writes[to_bytes(key)] = Put(key, value, lease)
+        self._writes[to_bytes(key)] = Put(key, to_value(value), lease)
 
     def delete(self, key: str | bytes) -> None:
         """Delete a key at the end, if the transaction succeeds."""
@@ -96,7 +99,7 @@ class Transaction:
             conditions += [ModRevision(key) < self.revision + 1 for key in self._writes if key not in self._reads]
         return conditions
 
-    async def _commit(self, timeout: float | None) -> Transaction | None:
+    async def _commit(self, timeout: float | timedelta | None) -> Transaction | None:
         """Write, if nothing that matters was changed; otherwise return the next attempt, which knows what was read."""
         if not self._writes and (self._one_revision or len(self._reads) < 2):
             return None  # what was read was true at one moment
@@ -138,7 +141,9 @@ class STM:
             raise ValueError(f"isolation={isolation!r}: give one of {', '.join(get_args(Isolation))}")
         self._isolation: Isolation = isolation
 
-    async def run(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    async def run(
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | timedelta | None = None
+    ) -> T:
         """Run a function until it has run undisturbed.
 
         Args:
@@ -154,7 +159,8 @@ class STM:
                 read it first, if it must not happen twice.
             ClientError: the servers refused.
         """
-        check_timeout(timeout)
+        check_function("function", function)
+        timeout = check_timeout(timeout)
         deadline = None if timeout is None else now() + timeout
         transaction = Transaction(self._client, self._isolation)
         attempts = 0
@@ -162,7 +168,7 @@ class STM:
             attempts += 1
             try:
                 async with asyncio.timeout(_left(deadline)):
-                    result = await function(transaction)
+                    result = await perform(function, transaction)
                 following = await transaction._commit(_left(deadline))
             except CompactedError:
                 if not transaction._outdated:

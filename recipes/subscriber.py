@@ -16,11 +16,14 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NoReturn, Self, TypeAlias
+from datetime import timedelta
+from typing import TYPE_CHECKING, NoReturn, Self, TypeAlias, overload
 
 from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import Within
+from recipes._base.functions import check_function, perform
 from recipes._base.lifecycle import Reader
+from recipes._base.models import Model, parse_model
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
@@ -68,8 +71,20 @@ class Message:
         """The value as UTF-8 text."""
         return self.value.decode()
 
-    def json(self) -> Json:
-        """Return the value parsed as JSON."""
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON; as an instance of ``model`` if a pydantic model or a dataclass is given.
+
+        Raises:
+            ValueError: the value is no JSON, or does not fit the model.
+        """
+        if model is not None:
+            return parse_model(self.value, model)
         parsed: Json = json.loads(self.value)
         return parsed
 
@@ -205,21 +220,23 @@ class Subscriber(Reader):
         """The revision up to which everything was handed out, whether or not anything was published there."""
         return self.offset if self._pending else max(self.offset, self._read_offset)
 
-    async def messages(self, *, on_gap: Callable[[Resync], None] | None = None) -> AsyncIterator[Message]:
+    async def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> AsyncIterator[Message]:
         """Yield messages and nothing else. Where some were lost, that is logged, and ``last_gap`` says it.
 
         Args:
             on_gap: Called with a :class:`Resync` before the first message after a gap.
         """
+        if on_gap is not None:
+            check_function("on_gap", on_gap)
         async for found in self:
             if isinstance(found, Message):
                 yield found
                 continue
             logger.warning("topic %s: messages after offset %d are gone: %s", self._keys.name, found.after, found)
             if on_gap is not None:
-                on_gap(found)
+                await perform(on_gap, found)
 
-    async def next(self, timeout: float | None = None) -> Message | Resync:
+    async def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
         """Return the next message, or a :class:`Resync` where some were lost.
 
         Args:

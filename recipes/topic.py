@@ -37,14 +37,15 @@ import math
 import random
 import secrets
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from hashlib import blake2b
 
-from recipes._base.arguments import number, plain_name, whole_number
+from recipes._base.arguments import duration, plain_name, whole_number
+from recipes._base.models import Storable, to_value
 from recipes._base.safe_writes import commit_once
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.forking import tell_after_fork
-from recipes.client.keys import to_bytes
 from recipes.client.txn import Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError, UnavailableError
@@ -108,7 +109,7 @@ class Topic:
         name: str,
         *,
         keep_messages: int | None = MESSAGES_KEPT,
-        keep_seconds: float | None = None,
+        keep_seconds: float | timedelta | None = None,
     ) -> None:
         self.name = plain_name("topic", name)
         self._client = client
@@ -116,20 +117,25 @@ class Topic:
         self._keep = None if keep_messages is None else whole_number("keep_messages", keep_messages)
         self._retention: Retention | None = None
         if keep_seconds is not None:
-            self._retention = Retention(client, self._keys, number("keep_seconds", keep_seconds, unit="seconds"))
+            self._retention = Retention(client, self._keys, duration("keep_seconds", keep_seconds))
         self._trim_every = min(TRIM_EVERY_MAX, max(1, (self._keep or 0) // 10))
         # Begun anywhere, so that a thousand processes that publish one message each look once, not never.
         self._untrimmed = random.randrange(self._trim_every)
 
     async def publish(
-        self, value: str | bytes, *, key: str | None = None, id: str | None = None, timeout: float | None = None
+        self,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Publish one message; return its offset.
 
         A publication whose answer was lost is recognised, so it happens once.
 
         Args:
-            value: The message.
+            value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
             key: What it is about. Messages about the same go to the same member of a consumer group, in their order.
             id: Publish only if no message with this id is stored, and return the offset of the one that is: the id of
                 an ``OutcomeUnknownError``, to repeat that call with the same key, or a name of your own, without
@@ -143,11 +149,11 @@ class Topic:
 
     async def publish_many(
         self,
-        values: Sequence[str | bytes],
+        values: Sequence[Storable],
         *,
         key: str | None = None,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Publish messages together, all or none; they share one offset and keep their order.
 
@@ -157,9 +163,12 @@ class Topic:
             id: As in :meth:`publish`; one for all of them.
             timeout: Seconds to try; the client's default when None.
         """
+        if isinstance(values, dict):
+            raise TypeError("publish_many would publish the keys of a dict: give a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:
             raise ValueError(f"{len(values)} messages: publish 1 to {BATCH_MESSAGES_MAX} together")
-        size = sum(len(to_bytes(value)) for value in values)
+        stored = [to_value(value) for value in values]
+        size = sum(map(len, stored))
         if size > MESSAGE_BYTES_MAX:
             raise ValueError(
                 f"{size} bytes to topic {self.name!r}: at most {MESSAGE_BYTES_MAX} together; store bulk elsewhere and "
@@ -174,7 +183,7 @@ class Topic:
             if self._retention is not None:
                 lease_id, bucket = await self._retention.bucket(timeout=timeout)
                 puts.append(Put(bucket, ""))
-            puts += [Put(name, value, lease=lease_id or None) for name, value in zip(names, values, strict=True)]
+            puts += [Put(name, value, lease=lease_id or None) for name, value in zip(names, stored, strict=True)]
             try:
                 offset = await commit_once(self._client, names[0], puts, timeout=timeout, id=id)
             except LeaseNotFoundError:
@@ -227,9 +236,9 @@ class Topic:
         shards: int = 8,
         replay: bool = True,
         tries: int = 5,
-        ttl: int = 10,
-        retry_delay: float | None = None,
-        keep: float | None = None,
+        ttl: int | timedelta = 10,
+        retry_delay: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
     ) -> GroupSubscriber:
         """Return a member of a consumer group: each message is handled by one member, at least once.
 
@@ -355,7 +364,7 @@ class Retention:
         """Share the lease with the parent, and wait for none of its tasks."""
         self._making = asyncio.Lock()
 
-    async def bucket(self, *, timeout: float | None) -> tuple[int, str]:
+    async def bucket(self, *, timeout: float | timedelta | None) -> tuple[int, str]:
         """Return the lease for messages published now, and the key to write with them.
 
         Raises:
@@ -374,7 +383,7 @@ class Retention:
         if lease_id == self._lease_id:
             self._lease_id = 0
 
-    async def _make(self, timeout: float | None) -> None:
+    async def _make(self, timeout: float | timedelta | None) -> None:
         until = now() + self._bucket_seconds
         lease_id = await self._client.grant_lease(self._ttl, lease_id=secrets.randbits(62) + 1, timeout=timeout)
         found = await self._client.txn(

@@ -7,9 +7,10 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import TypeVar
 
-from recipes._base.arguments import number
+from recipes._base.arguments import duration
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.forking import tell_after_fork
@@ -36,11 +37,12 @@ class Expiry:
         seconds: How long; for ever when None.
     """
 
-    def __init__(self, client: Client, seconds: float | None) -> None:
+    def __init__(self, client: Client, seconds: float | timedelta | None) -> None:
         self._client = client
         self._share = self._ttl = 0
         if seconds is not None:
-            self._share = math.ceil(number("keep", seconds, most=KEEP_SECONDS_MAX, unit="seconds") / SHARES)
+            seconds = duration("keep", seconds, most=KEEP_SECONDS_MAX)
+            self._share = math.ceil(seconds / SHARES)
             self._ttl = math.ceil(seconds) + self._share
         self._lease_id = 0
         self._until = 0.0

@@ -11,9 +11,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
+from recipes._base.functions import check_function, perform
+
 logger = logging.getLogger(__name__)
 
-Check: TypeAlias = Callable[[], Awaitable[bool]]
+Check: TypeAlias = Callable[[], Awaitable[bool] | bool]
 """Returns whether the instance can do its work; an exception means that it cannot."""
 
 CHECK_FAILURES = 2
@@ -40,7 +42,7 @@ class HealthCheck:
     """
 
     def __init__(self, check: Check, interval: float, what: str, on_change: Callable[[], None]) -> None:
-        self._check = check
+        self._check = check_function("check", check)
         self._interval = interval
         self._what = what
         self._on_change = on_change
@@ -88,7 +90,7 @@ class HealthCheck:
 
     async def _ask(self) -> bool:
         try:
-            return await self._check()
+            return bool(await perform(self._check))
         except Exception as error:
             logger.info("%s: health check: %s", self._what, repr(error))
             return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import Within
@@ -24,7 +25,7 @@ async def wait_until(
     *,
     puts: bool = False,
     deletes: bool = False,
-    timeout: float | None,
+    timeout: float | timedelta | None,
     what: str,
 ) -> T:
     """Wait until ``look()`` finds what it looks for. Outages are waited out.

@@ -8,6 +8,8 @@ from recipes import barrier as source
 from recipes.sync.bridge import Face, call, inner_client, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from recipes.client.types import LeaseLike
     from recipes.sync.client import Client
 
@@ -36,7 +38,7 @@ class Barrier(Face):
         """The barrier's key, below the client's namespace."""
         return self._inner.name
 
-    def hold(self, *, lease: LeaseLike | None = None, timeout: float | None = None) -> bool:
+    def hold(self, *, lease: LeaseLike | None = None, timeout: float | timedelta | None = None) -> bool:
         """Put the barrier up.
 
         Args:
@@ -52,7 +54,7 @@ class Barrier(Face):
         """
         return run(self._inner.hold(lease=lease, timeout=timeout))
 
-    def release(self, *, timeout: float | None = None) -> bool:
+    def release(self, *, timeout: float | timedelta | None = None) -> bool:
         """Take the barrier down, whoever put it up: everybody who waits goes on.
 
         Returns:
@@ -63,11 +65,11 @@ class Barrier(Face):
         """
         return run(self._inner.release(timeout=timeout))
 
-    def is_held(self, *, timeout: float | None = None) -> bool:
+    def is_held(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the barrier is up."""
         return run(self._inner.is_held(timeout=timeout))
 
-    def wait(self, *, timeout: float | None = None) -> None:
+    def wait(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until the barrier is down; return at once when it is.
 
         Args:

@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, advance, answering, call, enter, inner_cli
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.cache import CacheChange
@@ -21,7 +22,7 @@ class Changes(Face):
 
     _inner: source.Changes
 
-    def next(self, *, timeout: float | None = None) -> CacheChange:
+    def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
         """Return the next difference.
 
         Args:
@@ -124,7 +125,7 @@ class Cache(Face):
         """Return an iterator of what changes from now on; each reader takes its own, and may just drop it."""
         return cast("Changes", self._wrap(call(self._inner.changes)))
 
-    def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | None = None) -> Cache:
+    def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | timedelta | None = None) -> Cache:
         """Wait until a condition holds, looking at each change.
 
         To read one's own write: ``cache.wait_for(lambda cache: cache.revision >= result.revision)``.

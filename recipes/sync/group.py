@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, advance, answering, call, enter, inner_cli
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.group import Member, MemberChange
@@ -41,7 +42,7 @@ class Group(Face):
         """The group's name, without slashes."""
         return self._inner.name
 
-    def join(self, member: str | None = None, *, data: str = "", ttl: int = 10) -> Membership:
+    def join(self, member: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Membership:
         """Return a membership: ``with`` it, or ``open()`` and ``close()`` it.
 
         Args:
@@ -75,7 +76,7 @@ class Membership(Face):
         """What others are to know about it."""
         return call(lambda: self._inner.data)
 
-    def update(self, data: str, *, timeout: float | None = None) -> None:
+    def update(self, data: str, *, timeout: float | timedelta | None = None) -> None:
         """Change the data, and wait until it is stored.
 
         Args:
@@ -87,7 +88,7 @@ class Membership(Face):
         """
         run(self._inner.update(data, timeout=timeout))
 
-    def open(self, *, timeout: float | None = None) -> Membership:
+    def open(self, *, timeout: float | timedelta | None = None) -> Membership:
         """Join, and wait until others can see it.
 
         Raises:
@@ -139,7 +140,9 @@ class GroupView(Face):
         """For how long the view has been out of touch with the servers; 0 while it is in touch."""
         return call(lambda: self._inner.stale_seconds)
 
-    def wait_for(self, condition: Callable[[GroupView], bool], *, timeout: float | None = None) -> GroupView:
+    def wait_for(
+        self, condition: Callable[[GroupView], bool], *, timeout: float | timedelta | None = None
+    ) -> GroupView:
         """Wait until a condition holds, looking at each change.
 
         Args:
@@ -178,7 +181,7 @@ class MemberChanges(Face):
 
     _inner: source.MemberChanges
 
-    def next(self, *, timeout: float | None = None) -> MemberChange:
+    def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
         """Return the next change.
 
         Args:

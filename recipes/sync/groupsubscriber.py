@@ -10,6 +10,7 @@ from recipes.sync.bridge import Face, advance, call, enter, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.client.txn import Compare
@@ -100,7 +101,7 @@ class GroupSubscriber(Face):
         """Where messages were trimmed before the group had handled them; None if that never happened."""
         return self._inner.last_gap
 
-    def next(self, *, timeout: float | None = None) -> Delivery:
+    def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
         """Return the next message to handle.
 
         Args:
@@ -124,8 +125,9 @@ class GroupSubscriber(Face):
         handler: Callable[[Message], None],
         *,
         concurrency: int = 1,
-        retry_delay: float | None = None,
-        drain: float = DRAIN_SECONDS,
+        retry_delay: float | timedelta | None = None,
+        drain: float | timedelta = DRAIN_SECONDS,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Run ``handler(message)`` as a thread for each message, until :meth:`stop`, a cancellation or Ctrl-C.
 
@@ -139,6 +141,8 @@ class GroupSubscriber(Face):
             concurrency: How many messages are handled at a time.
             retry_delay: As for ``Topic.consume``, which says it when None.
             drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
+                no limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
@@ -150,16 +154,20 @@ class GroupSubscriber(Face):
 
             topic.consume("billing").run(charge, concurrency=10)
         """
-        run(self._inner.run(working(handler), concurrency=concurrency, retry_delay=retry_delay, drain=drain))
+        run(
+            self._inner.run(
+                working(handler), concurrency=concurrency, retry_delay=retry_delay, drain=drain, timeout=timeout
+            )
+        )
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
 
-        May be called by a signal's handler.
+        If there is none, the next one returns at once. May be called by a signal's handler.
         """
         call(self._inner.stop)
 
-    def dead_letters(self, *, limit: int = 100, timeout: float | None = None) -> list[DeadLetter]:
+    def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
         """Return messages that the group put aside, oldest first.
 
         Args:
@@ -168,7 +176,7 @@ class GroupSubscriber(Face):
         """
         return run(self._inner.dead_letters(limit=limit, timeout=timeout))
 
-    def retry(self, *ids: str, timeout: float | None = None) -> int:
+    def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Have the group handle dead letters once more, with their tries forgotten: those with these ids, or all.
 
         The group need not be joined. Each comes to the member that has its shard, after others with the same key that

@@ -8,6 +8,8 @@ from recipes import idsequence as source
 from recipes.sync.bridge import Face, call, inner_client, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from recipes.sync.client import Client
 
 
@@ -38,7 +40,7 @@ class IdSequence(Face):
         """The sequence's key, below the client's namespace."""
         return self._inner.name
 
-    def next(self, *, timeout: float | None = None) -> int:
+    def next(self, *, timeout: float | timedelta | None = None) -> int:
         """Return a number that nobody else gets.
 
         Args:

@@ -8,6 +8,8 @@ from recipes import latch as source
 from recipes.sync.bridge import Face, call, inner_client, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from recipes.sync.client import Client
 
 
@@ -41,7 +43,7 @@ class CountDownLatch(Face):
         """How many times it is counted down until it opens; the same for all users, who are refused otherwise."""
         return self._inner.count
 
-    def count_down(self, *, timeout: float | None = None) -> int:
+    def count_down(self, *, timeout: float | timedelta | None = None) -> int:
         """Count down by one, once, also when an answer is lost.
 
         Returns:
@@ -53,11 +55,11 @@ class CountDownLatch(Face):
         """
         return run(self._inner.count_down(timeout=timeout))
 
-    def remaining(self, *, timeout: float | None = None) -> int:
+    def remaining(self, *, timeout: float | timedelta | None = None) -> int:
         """Return how many are left; 0 when it is open."""
         return run(self._inner.remaining(timeout=timeout))
 
-    def wait(self, *, timeout: float | None = None) -> None:
+    def wait(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until it is open; return at once when it is.
 
         Args:
@@ -68,6 +70,6 @@ class CountDownLatch(Face):
         """
         run(self._inner.wait(timeout=timeout))
 
-    def reset(self, *, timeout: float | None = None) -> None:
+    def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Close it, with the whole count before it again; also the way to a different count."""
         run(self._inner.reset(timeout=timeout))

@@ -8,6 +8,7 @@ from recipes import once as source
 from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.sync.client import Client
@@ -44,10 +45,10 @@ class Once(Face):
         client: Client,
         name: str,
         *,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         retry: bool = False,
-        timeout: float | None = None,
-        keep: float | None = None,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
     ) -> None:
         self._inner = call(source.Once, inner_client(client), name, ttl=ttl, retry=retry, timeout=timeout, keep=keep)
 
@@ -79,11 +80,11 @@ class Once(Face):
         """
         call(self._inner.set_result, result)
 
-    def is_done(self, *, timeout: float | None = None) -> bool:
+    def is_done(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the work is done."""
         return run(self._inner.is_done(timeout=timeout))
 
-    def reset(self, *, timeout: float | None = None) -> None:
+    def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Forget that the work was begun or done: it may be done once more."""
         run(self._inner.reset(timeout=timeout))
 

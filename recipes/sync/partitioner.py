@@ -9,6 +9,7 @@ from recipes.sync.bridge import Event, Face, advance, call, enter, inner_client,
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.client.txn import Compare
@@ -137,8 +138,8 @@ class Partitioner(Face):
         name: str,
         partitions: int,
         *,
-        ttl: int = 10,
-        settle: float = 0.2,
+        ttl: int | timedelta = 10,
+        settle: float | timedelta = 0.2,
         owner: str | None = None,
     ) -> None:
         self._inner = call(
@@ -170,7 +171,7 @@ class Partitioner(Face):
         """The generation of the assignment that this member knows, 0 before there is one."""
         return call(lambda: self._inner.generation)
 
-    def next(self, *, timeout: float | None = None) -> Partition:
+    def next(self, *, timeout: float | timedelta | None = None) -> Partition:
         """Return the next partition that fell to this member; the caller owes its release.
 
         Args:
@@ -190,7 +191,7 @@ class Partitioner(Face):
     def __next__(self) -> Partition:
         return cast("Partition", self._wrap(advance(self._inner)))
 
-    def run(self, work: Callable[[Partition], None], *, drain: float = 30.0) -> None:
+    def run(self, work: Callable[[Partition], None], *, drain: float | timedelta = 30.0) -> None:
         """Run ``work(partition)`` as a thread for each partition of this member, until stopped, cancelled or closed.
 
         The thread of a partition that is lost is cancelled. When ``work`` returns early, the member keeps the
@@ -212,7 +213,7 @@ class Partitioner(Face):
         """
         call(self._inner.stop)
 
-    def open(self, *, timeout: float | None = None) -> Partitioner:
+    def open(self, *, timeout: float | timedelta | None = None) -> Partitioner:
         """Join the group. Cancelling leaves nothing behind.
 
         Args:

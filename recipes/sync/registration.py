@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, call, enter, inner_client, leave, run, wor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.formats import Format
@@ -87,7 +88,7 @@ class Registration(Face):
         tags: Sequence[str] | None = None,
         version: str | None = None,
         status: Status | str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Change parts of the record, and wait until it is stored.
 
@@ -111,7 +112,7 @@ class Registration(Face):
             )
         )
 
-    def registered(self, *, timeout: float | None = None) -> None:
+    def registered(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until the current record is stored under a live session.
 
         Raises:
@@ -120,7 +121,7 @@ class Registration(Face):
         """
         run(self._inner.registered(timeout=timeout))
 
-    def open(self, *, timeout: float | None = None) -> Registration:
+    def open(self, *, timeout: float | timedelta | None = None) -> Registration:
         """Register, and wait until the record is stored.
 
         With a health check that does not pass yet, or with ``wait=False``, return before: :meth:`registered` waits.

@@ -10,6 +10,7 @@ from recipes.sync.bridge import Face, call, inner_client, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from datetime import timedelta
     from pathlib import Path
 
     from recipes.balancing import Ejection, Strategy
@@ -44,11 +45,11 @@ class Registry(Face):
         tags: Iterable[str] = (),
         version: str = "",
         status: Status | str = Status.UP,
-        ttl: int = 10,
+        ttl: int | timedelta = 10,
         check: Callable[[], bool] | None = None,
-        check_interval: float | None = None,
+        check_interval: float | timedelta | None = None,
         wait: bool = True,
-        drain: float = 0.0,
+        drain: float | timedelta = 0.0,
     ) -> Registration:
         """Return a registration, which registers the instance once it is entered: ``with`` it.
 

@@ -10,7 +10,9 @@ from recipes.sync.bridge import Face, call, inner_client, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import timedelta
 
+    from recipes._base.models import Storable
     from recipes.client.types import LeaseLike
     from recipes.stm import Isolation
     from recipes.sync.client import Client
@@ -37,7 +39,7 @@ class Transaction(Face):
         """Return a key's value, None when there is no such key. Own writes are seen."""
         return run(self._inner.get(key))
 
-    def put(self, key: str | bytes, value: str | bytes, *, lease: LeaseLike | None = None) -> None:
+    def put(self, key: str | bytes, value: Storable, *, lease: LeaseLike | None = None) -> None:
         """Write a key at the end, if the transaction succeeds."""
         call(self._inner.put, key, value, lease=lease)
 
@@ -69,7 +71,7 @@ class STM(Face):
     def __init__(self, client: Client, *, isolation: Isolation = "serializable-snapshot") -> None:
         self._inner = call(source.STM, inner_client(client), isolation=isolation)
 
-    def run(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def run(self, function: Callable[[Transaction], T], *, timeout: float | timedelta | None = None) -> T:
         """Run a function until it has run undisturbed.
 
         Args:

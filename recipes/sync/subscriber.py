@@ -9,6 +9,7 @@ from recipes.sync.bridge import Face, Stream, advance, call, enter, leave, run, 
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from datetime import timedelta
     from types import TracebackType
 
     from recipes.subscriber import Message, Resync
@@ -52,7 +53,7 @@ class Subscriber(Face):
         """The revision up to which everything was handed out, whether or not anything was published there."""
         return call(lambda: self._inner.position)
 
-    def messages(self, *, on_gap: Callable[[Resync], None] | None = None) -> Stream[Message]:
+    def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> Stream[Message]:
         """Yield messages and nothing else. Where some were lost, that is logged, and ``last_gap`` says it.
 
         Args:
@@ -60,7 +61,7 @@ class Subscriber(Face):
         """
         return Stream(self._inner.messages(on_gap=None if on_gap is None else telling(on_gap)))
 
-    def next(self, timeout: float | None = None) -> Message | Resync:
+    def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
         """Return the next message, or a :class:`Resync` where some were lost.
 
         Args:

@@ -10,7 +10,9 @@ from recipes.topic import MESSAGES_KEPT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import timedelta
 
+    from recipes._base.models import Storable
     from recipes.subscriber import Message
     from recipes.sync.client import Client
     from recipes.sync.groupsubscriber import GroupSubscriber
@@ -40,7 +42,12 @@ class Topic(Face):
     _inner: source.Topic
 
     def __init__(
-        self, client: Client, name: str, *, keep_messages: int | None = MESSAGES_KEPT, keep_seconds: float | None = None
+        self,
+        client: Client,
+        name: str,
+        *,
+        keep_messages: int | None = MESSAGES_KEPT,
+        keep_seconds: float | timedelta | None = None,
     ) -> None:
         self._inner = call(
             source.Topic, inner_client(client), name, keep_messages=keep_messages, keep_seconds=keep_seconds
@@ -52,14 +59,19 @@ class Topic(Face):
         return self._inner.name
 
     def publish(
-        self, value: str | bytes, *, key: str | None = None, id: str | None = None, timeout: float | None = None
+        self,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Publish one message; return its offset.
 
         A publication whose answer was lost is recognised, so it happens once.
 
         Args:
-            value: The message.
+            value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
             key: What it is about. Messages about the same go to the same member of a consumer group, in their order.
             id: Publish only if no message with this id is stored, and return the offset of the one that is: the id of
                 an ``OutcomeUnknownError``, to repeat that call with the same key, or a name of your own, without
@@ -73,11 +85,11 @@ class Topic(Face):
 
     def publish_many(
         self,
-        values: Sequence[str | bytes],
+        values: Sequence[Storable],
         *,
         key: str | None = None,
         id: str | None = None,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
     ) -> int:
         """Publish messages together, all or none; they share one offset and keep their order.
 
@@ -109,9 +121,9 @@ class Topic(Face):
         shards: int = 8,
         replay: bool = True,
         tries: int = 5,
-        ttl: int = 10,
-        retry_delay: float | None = None,
-        keep: float | None = None,
+        ttl: int | timedelta = 10,
+        retry_delay: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
     ) -> GroupSubscriber:
         """Return a member of a consumer group: each message is handled by one member, at least once.
 

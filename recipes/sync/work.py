@@ -426,7 +426,7 @@ class WorkView(Face):
         """For how long the view has been out of touch with the servers; 0 while it is in touch."""
         return call(lambda: self._inner.stale_seconds)
 
-    def wait_for(self, condition: Callable[[WorkView], bool], *, timeout: float | None = None) -> WorkView:
+    def wait_for(self, condition: Callable[[WorkView], bool], *, timeout: float | timedelta | None = None) -> WorkView:
         """Wait until a condition holds, looking at each change.
 
         Args:

@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 
@@ -186,7 +187,7 @@ class EmbeddedCluster:
         """Where clients reach the members."""
         return tuple(member.endpoint for member in self.members)
 
-    def client(self, *, namespace: str | bytes = "", timeout: float = 30.0) -> Client:
+    def client(self, *, namespace: str | bytes = "", timeout: float | timedelta = 30.0) -> Client:
         """Return a new client that knows all members; close it as any other."""
         return Client(self.endpoints, namespace=namespace, timeout=timeout, tls=self.tls)
 

@@ -17,9 +17,12 @@ import ssl
 import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
+from datetime import timedelta
 from os import PathLike
 from types import TracebackType
 from typing import Self, TypeVar
+
+from recipes._base.arguments import in_seconds
 
 T = TypeVar("T")
 
@@ -131,11 +134,13 @@ class Network:
         """Cut a member off from the others, both ways."""
         self.cut(*((member_id, other) for other in others), *((other, member_id) for other in others))
 
-    def slow(self, *paths: tuple[int, int], delay_seconds: float = 0.0, bytes_per_second: float = 0.0) -> None:
+    def slow(
+        self, *paths: tuple[int, int], delay_seconds: float | timedelta = 0.0, bytes_per_second: float = 0.0
+    ) -> None:
         """Delay and throttle what goes over some paths."""
 
         def change(path: Path) -> None:
-            path.delay_seconds = delay_seconds
+            path.delay_seconds = in_seconds(delay_seconds)
             path.bytes_per_second = bytes_per_second
 
         self._change(paths, change)

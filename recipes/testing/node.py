@@ -6,6 +6,7 @@ import asyncio
 import tempfile
 import threading
 from concurrent.futures import Future
+from datetime import timedelta
 from types import TracebackType
 from urllib.parse import urlsplit
 
@@ -42,7 +43,7 @@ class EmbeddedNode:
             raise RuntimeError('the node is not running: "with EmbeddedNode() as node" first')
         return self._endpoint
 
-    def client(self, *, namespace: str | bytes = "", timeout: float = 30.0) -> Client:
+    def client(self, *, namespace: str | bytes = "", timeout: float | timedelta = 30.0) -> Client:
         """Return a new client of the node; close it as any other. It has patience: machines that test are busy."""
         return Client(self.endpoint, namespace=namespace, timeout=timeout)
 

@@ -1,0 +1,104 @@
+"""What can be read as a model can be written as one."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import date
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field, RootModel, SecretStr, computed_field
+
+from recipes import STM, Client, ConfigStore, Topic, Transaction
+from recipes._base.models import parse_model, to_value
+
+
+@dataclass
+class Letter:
+    to: str
+    day: date
+
+
+class Order(BaseModel, extra="forbid"):
+    order_id: int = Field(alias="orderId")
+
+    @computed_field
+    def label(self) -> str:
+        return f"order {self.order_id}"
+
+
+class WrittenOtherwise(BaseModel):
+    size: int = Field(default=1, serialization_alias="SIZE")
+
+
+class ReadOtherwise(BaseModel):
+    size: int = Field(default=1, validation_alias="SIZE")
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+class Loose(BaseModel):
+    anything: Any
+    scratch: int = Field(default=0, exclude=True)
+
+
+LETTER = Letter("Zoë", date(2026, 1, 2))
+
+
+@pytest.mark.parametrize("value", [LETTER, Order(orderId=7), WrittenOtherwise(size=5), RootModel[set[int]]({1, 9})])
+def test_a_model_comes_back_equal_alone_and_in_a_list(value: Any) -> None:
+    assert parse_model(to_value(value), type(value)) == value
+    assert parse_model(to_value([value]), list[type(value)]) == [value]
+
+
+def test_what_a_model_leaves_open_or_out_is_no_fault() -> None:
+    assert to_value(Loose(anything={1: (LETTER.day,)}, scratch=3)) == b'{"anything":{"1":["2026-01-02"]}}'
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        (ReadOtherwise(SIZE=5), "for size"),
+        (Login(password="s3cret"), "for password"),
+        ({"password": SecretStr("s3cret")}, "asterisks"),
+        ([float("nan")], "not JSON compliant"),
+        ([object()], "object cannot be stored"),
+        (Letter, "not type"),
+        (None, "not NoneType"),
+    ],
+)
+def test_what_would_be_lost_is_refused(value: Any, said: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=said) as refusal:
+        to_value(value)
+    assert "s3cret" not in str(refusal.value)
+
+
+def test_programs_without_models_do_not_load_pydantic() -> None:
+    program = (
+        "import sys; from recipes import Cron, Lock, Queue, Topic; from recipes._base.models import to_value; "
+        "to_value({'a': [1]}); sys.exit('pydantic_core' in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.asyncio
+async def test_recipes_take_and_give_models(kv: Client) -> None:
+    topic = Topic(kv, "letters")
+    await topic.publish(LETTER)
+    async with topic.subscribe(replay=True) as subscriber:
+        assert (await subscriber.next(30)).json(Letter) == LETTER
+    with pytest.raises(TypeError, match="give a list"):
+        await topic.publish_many({"to": "ada"})
+
+    async def write(transaction: Transaction) -> bytes | None:
+        transaction.put("letter", LETTER)
+        return await transaction.get("letter")
+
+    assert await STM(kv).run(write) == to_value(LETTER)
+    assert (await kv.get("letter")).json(Letter) == LETTER
+    await ConfigStore(kv, "app.toml").publish({"size": 3})
+    assert (await kv.get("app.toml")).text == "size = 3\n"
