@@ -63,6 +63,11 @@ class Metadata(Mapping[bytes, bytes]):
         return len(self._raw)
 
 
+def _readable(raw: dict[bytes, bytes]) -> Mapping[bytes, bytes]:
+    """Return metadata for handlers: the dict itself if nothing has to be decoded, since each request looks into it."""
+    return Metadata(raw) if any(name.endswith(b"-bin") for name in raw) else raw
+
+
 class RoutedHead:
     """What a request's header block said. Shared by all calls of a connection with the same block; never changed.
 
@@ -78,7 +83,7 @@ class RoutedHead:
     def __init__(
         self,
         path: bytes,
-        metadata: Metadata,
+        metadata: Mapping[bytes, bytes],
         timeout_seconds: float | None,
         route: Route,
         refusal: tuple[int, str, bytes] | None = None,
@@ -231,5 +236,5 @@ class HeadReader:
             text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
             refusal = (Code.UNIMPLEMENTED, text, b"encoding")
         return RoutedHead(
-            path, Metadata(metadata), seconds, route or self._routes.unknown, refusal, gzip=encoding == b"gzip"
+            path, _readable(metadata), seconds, route or self._routes.unknown, refusal, gzip=encoding == b"gzip"
         )
