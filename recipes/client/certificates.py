@@ -44,7 +44,8 @@ def ending_soon(endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float) 
     try:
         with closing(connection):
             connection.connect()
-            shown = connection.sock.getpeercert(binary_form=True) if endpoint.tls else None
+            sock = connection.sock
+            shown = sock.getpeercert(binary_form=True) if isinstance(sock, ssl.SSLSocket) else None
             if shown and (expiry := first_expiry(ssl.DER_cert_to_PEM_cert(shown).encode())):
                 found.append(("cert-file", expiry.days_left(time.time())))
             connection.request("GET", "/metrics")

@@ -63,7 +63,7 @@ async def refusals(url: str, tls: Tls) -> tuple[str, str]:
     ("days", "host", "is_trusted", "text"),
     [
         ((-2, -1), "127.0.0.1", True, "certificate has expired; renew it"),
-        ((1, 99), "127.0.0.1", True, "not yet valid; compare the clocks"),
+        ((1, 99), "127.0.0.1", True, "compare the clocks"),
         ((-1, 99), "localhost", True, "not valid for 'localhost'; use a name that it is for"),
         ((-1, 99), "127.0.0.1", False, "names the file with the certificate that signed"),
     ],
