@@ -3,6 +3,10 @@
 Keys: ``<name>`` holds the number as text, ``<name>/operation`` the id of the operation that wrote it last. Both change
 in one txn on the number's mod revision. When the answer to such a txn is lost, the first change after what it was based
 on says whether it was this one: so a repeated attempt never adds twice.
+
+The tasks of one client take turns, and hand on the number that they wrote; only clients race with each other.
+The winner of a race knows the new number first, and would win for as long as it goes on. So a client that keeps losing
+empties ``<name>/operation`` as it reads the number: that spoils what all others know, and gives it the head start.
 """
 
 from __future__ import annotations
@@ -11,22 +15,31 @@ import asyncio
 import random
 import secrets
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
+from weakref import WeakValueDictionary
 
 from recipes._base.arguments import check_client, check_timeout, whole_number
+from recipes._base.functions import ask
 from recipes.client.client import Client
 from recipes.client.clock import now
+from recipes.client.forking import after_fork_in_child
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Get, ModRevision, Operation, Put
 from recipes.client.types import RangeResult
-from recipes.errors import ClientError, OutcomeUnknownError, may_have_written
+from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownError, may_have_written
 
 OPERATION_BYTES = 8
 """Random bytes in the id of an operation."""
 
-CONFLICT_SECONDS = 0.001
-"""Longest pause after a first lost race for the number; it doubles with each, up to 64 times as long."""
+PATIENCE = 0.1
+"""After this share of its time a client that keeps losing takes the head start."""
+
+RACES = 2
+"""After so many lost races for the number in a row a client pauses."""
+
+CONFLICT_SECONDS = 0.016
+"""The longest first pause; it grows fourfold with each, up to 64 times as long and a quarter of the time left."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +63,18 @@ class _Lost:
     number: int
     error: OutcomeUnknownError
     refusal: ClientError | None = None
+
+
+@dataclass
+class _Turns:
+    """What the changes of one counter that are under way in a client share."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    seen: _Seen | None = None
+
+
+_turns: WeakValueDictionary[tuple[object, bytes], _Turns] = WeakValueDictionary()
+after_fork_in_child(_turns.clear)
 
 
 class Counter:
@@ -121,9 +146,32 @@ class Counter:
         """
         timeout = check_timeout(timeout)
         deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
+        where = (self._client._core, self._client.namespace + self._key)
+        fresh = _Turns()
+        turns = _turns.setdefault(where, fresh)
+        try:
+            async with asyncio.timeout(None if turns is fresh else deadline - now()):
+                await turns.lock.acquire()
+        except TimeoutError:
+            raise DeadlineExceededError(
+                f"counter {self.name!r}: earlier changes of this client took all of the time"
+            ) from None
+        try:
+            self._seen, turns.seen = turns.seen or self._seen, None
+            number = await self._change(compute, along, deadline)
+            turns.seen = self._seen
+        finally:
+            turns.lock.release()
+        return number
+
+    async def _change(
+        self, compute: Callable[[int | None], int], along: Callable[[int], Sequence[Operation]], deadline: float
+    ) -> int:
         operation = secrets.token_hex(OPERATION_BYTES)
         lost: _Lost | None = None
         conflicts = 0
+        insists = False
+        insists_from = now() + (deadline - now()) * PATIENCE
         while True:
             try:
                 seen = self._seen or await self._look(deadline)
@@ -134,11 +182,14 @@ class Counter:
                     lost = None
                 elif lost is not None and lost.refusal is not None:
                     raise lost.refusal
-                number = compute(seen.number)
+                number = ask(compute, seen.number)
                 result = await self._client.txn(
-                    when=[ModRevision(self._key) == seen.mod_revision],
-                    then=[Put(self._key, str(number)), Put(self._operation_key, operation), *along(number)],
-                    otherwise=[Get(self._key)],
+                    when=[
+                        ModRevision(self._key) == seen.mod_revision,
+                        ModRevision(self._operation_key) < seen.revision + 1,
+                    ],
+                    then=[Put(self._key, str(number)), Put(self._operation_key, operation), *ask(along, number)],
+                    otherwise=[Get(self._key), *([Put(self._operation_key, "")] if insists else [])],
                     timeout=_until(deadline),
                 )
             except OutcomeUnknownError as error:
@@ -161,8 +212,11 @@ class Counter:
                 return number
             self._take(result.range(0))
             conflicts += 1
-            if conflicts > 1:
-                await asyncio.sleep(random.random() * CONFLICT_SECONDS * 2 ** min(conflicts, 6))
+            insists = False
+            if conflicts % RACES == 0:
+                longest = min(CONFLICT_SECONDS * 4 ** min(conflicts // RACES - 1, 3), (deadline - now()) / 4)
+                await asyncio.sleep(random.random() * longest)
+                insists = now() >= insists_from
 
     async def _look(self, deadline: float) -> _Seen:
         return self._take(await self._client.range(self._key, timeout=_until(deadline)))

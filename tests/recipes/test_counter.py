@@ -12,6 +12,7 @@ from recipes.errors import NO_SPACE_TEXT
 from recipes.testing import FaultProxy, compact
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.lock_costs import Costs
 
 pytestmark = pytest.mark.asyncio
 
@@ -183,3 +184,54 @@ async def test_blocks_that_make_no_sense() -> None:
     for block in (0, -1):
         with pytest.raises(ValueError, match=f"block={block}: give a whole number from 1"):
             IdSequence(Client("127.0.0.1:1"), "ids", block=block)
+
+
+@pytest.mark.parametrize("tasks", [5, 100])
+async def test_tasks_of_one_client_do_not_race(kv: Client, tasks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    costs = Costs(monkeypatch, kv)
+    sums = await asyncio.gather(*(Counter(kv, "visits").add() for _ in range(tasks)))
+    assert sums == list(range(1, tasks + 1))
+    assert costs.requests == {"Range": 1, "Txn": tasks}
+
+
+async def test_one_that_is_always_quicker_does_not_starve_another(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.counter.PATIENCE", 0)
+    monkeypatch.setattr("recipes.counter.CONFLICT_SECONDS", 0)
+    other, txn = await connect(), Client.txn
+    turns = {kv: asyncio.Semaphore(0), other: asyncio.Semaphore(1)}
+    attempts = 0
+
+    async def alternating(client: Client, *args: Any, **kwargs: Any) -> Any:
+        nonlocal attempts
+        await turns[client].acquire()
+        attempts += client is kv
+        assert attempts < 10
+        result = await txn(client, *args, **kwargs)
+        turns[other if client is kv else kv].release()
+        return result
+
+    async def go_on() -> None:
+        while True:
+            await quick.add()
+
+    slow, quick = Counter(kv, "visits"), Counter(other, "visits")
+    await slow.get()
+    monkeypatch.setattr(Client, "txn", alternating)
+    adding = asyncio.create_task(go_on())
+    try:
+        assert await slow.add(1000) == 1003
+    finally:
+        adding.cancel()
+        await asyncio.wait({adding})
+
+
+async def test_async_functions_are_refused_before_anything_is_written(kv: Client) -> None:
+    async def wrong(_: object) -> int:
+        return 1
+
+    for functions in ({"compute": wrong}, {"compute": lambda _: 1, "along": wrong}):
+        with pytest.raises(TypeError, match="give a plain def"):
+            await Counter(kv, "visits").change(**functions)
+    assert await kv.get("visits") is None
