@@ -14,15 +14,24 @@ from __future__ import annotations
 
 import math
 import random
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from hashlib import blake2b
-from typing import Protocol
+from itertools import accumulate
+from operator import attrgetter
+from typing import Generic, Protocol, TypeVar
 
-from recipes._base.arguments import number, whole_number
+from recipes._base.arguments import duration, in_seconds, number, whole_number
 from recipes._base.call_failures import instance_failed
+from recipes._base.functions import ask, check_plain
 from recipes.client.clock import now
 from recipes.instance import Instance
+
+T = TypeVar("T")
+
+_ID = attrgetter("id")
 
 
 class Strategy(Protocol):
@@ -39,6 +48,20 @@ class Strategy(Protocol):
         ...
 
 
+class _Derived(Generic[T]):
+    """Remembers what a function made of the instances: a view hands over the same tuple until it changes."""
+
+    def __init__(self, derive: Callable[[Sequence[Instance]], T]) -> None:
+        self._derive = derive
+        self._last: tuple[Sequence[Instance], T] | None = None
+
+    def of(self, instances: Sequence[Instance]) -> T:
+        last = self._last
+        if last is None or last[0] is not instances or not isinstance(instances, tuple):
+            last = self._last = (instances, self._derive(instances))
+        return last[1]
+
+
 class RoundRobin:
     """Each in turn; goes on after the last chosen id when instances come and go."""
 
@@ -47,7 +70,7 @@ class RoundRobin:
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return the next instance."""
-        chosen = next((instance for instance in instances if instance.id > self._last), instances[0])
+        chosen = instances[bisect_right(instances, self._last, key=_ID) % len(instances)]
         self._last = chosen.id
         return chosen
 
@@ -61,10 +84,11 @@ class WeightedRandom:
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self._rng = rng if rng is not None else random.Random()
+        self._weights = _Derived(_cumulative_weights)
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return an instance by chance."""
-        return self._rng.choices(instances, [instance.weight for instance in instances])[0]
+        return self._rng.choices(instances, cum_weights=self._weights.of(instances))[0]
 
 
 class LeastOutstanding:
@@ -143,10 +167,14 @@ class ZoneFirst:
         self._strategy = strategy if strategy is not None else RoundRobin()
         self._field = field
         self._least = whole_number("least", least)
+        self._near = _Derived(self._in_zone)
+
+    def _in_zone(self, instances: Sequence[Instance]) -> tuple[Instance, ...]:
+        return tuple(instance for instance in instances if instance.metadata.get(self._field) == self._zone)
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return a near instance if there are enough."""
-        near = [instance for instance in instances if instance.metadata.get(self._field) == self._zone]
+        near = self._near.of(instances)
         return self._strategy.pick(near if len(near) >= self._least else instances, outstanding, key)
 
 
@@ -170,16 +198,18 @@ class Ejection:
     """
 
     failures: int = 5
-    seconds: float = 30.0
-    seconds_max: float = 300.0
+    seconds: float | timedelta = 30.0
+    seconds_max: float | timedelta = 300.0
     share_max: float = 0.5
     errors: tuple[type[BaseException], ...] = _ERRORS
     is_failure: Callable[[BaseException], bool] | None = None
 
     def __post_init__(self) -> None:
         whole_number("failures", self.failures)
-        number("seconds", self.seconds, unit="seconds")
-        number("seconds_max", self.seconds_max, unit="seconds")
+        object.__setattr__(self, "seconds", duration("seconds", self.seconds))
+        object.__setattr__(self, "seconds_max", duration("seconds_max", self.seconds_max))
+        if self.is_failure is not None:
+            check_plain("is_failure", self.is_failure)
         number("share_max", self.share_max, most=1.0, zero=True)
 
     def counts(self, error: BaseException) -> bool:
@@ -191,7 +221,7 @@ class Ejection:
         False
         """
         if self.is_failure is not None:
-            return self.is_failure(error)
+            return ask(self.is_failure, error)
         if self.errors == _ERRORS:
             return instance_failed(error)
         return isinstance(error, self.errors)
@@ -211,6 +241,8 @@ class Outliers:
         self._failures: dict[str, int] = {}
         self._times: dict[str, int] = {}
         self._until: dict[str, float] = {}
+        self._kept = _Derived(self._without_ejected)
+        self._valid_until = -math.inf  # till when the same are left out
 
     def report(self, instance_id: str, *, failed: bool) -> bool:
         """Note how a call went; return whether that leaves the instance out."""
@@ -223,8 +255,11 @@ class Outliers:
         if count < self._ejection.failures or self._until.get(instance_id, 0.0) > self._clock():
             return False
         times = self._times[instance_id] = self._times.get(instance_id, 0) + 1
-        seconds = min(self._ejection.seconds * 2.0 ** min(times - 1, 60), self._ejection.seconds_max)
+        seconds = min(
+            in_seconds(self._ejection.seconds) * 2.0 ** min(times - 1, 60), in_seconds(self._ejection.seconds_max)
+        )
         self._until[instance_id] = self._clock() + seconds
+        self._valid_until = -math.inf
         self._failures[instance_id] = self._ejection.failures - 1  # back on trial: one more failure is enough
         return True
 
@@ -233,19 +268,32 @@ class Outliers:
         if not self._until:
             return instances
         time = self._clock()
-        out = sorted((until, name) for name, until in self._until.items() if until > time)
+        if time >= self._valid_until:
+            self._until = {name: until for name, until in self._until.items() if until > time}
+            self._valid_until = min(self._until.values(), default=math.inf)
+            self._kept = _Derived(self._without_ejected)
+        return self._kept.of(instances)
+
+    def _without_ejected(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        out = sorted((until, name) for name, until in self._until.items())
         present = {instance.id for instance in instances}
         ejected = [name for _, name in out if name in present]
         # The longest out stay out; the others are asked again when too many are.
         allowed = math.floor(len(instances) * self._ejection.share_max)
-        ejected = ejected[len(ejected) - min(len(ejected), allowed) :]
-        return [instance for instance in instances if instance.id not in ejected] if ejected else instances
+        left_out = set(ejected[len(ejected) - min(len(ejected), allowed) :])
+        kept = [instance for instance in instances if instance.id not in left_out]
+        return tuple(kept) if isinstance(instances, tuple) else kept
 
     def forget(self, instance_id: str) -> None:
         """Forget an instance that is gone: whoever takes its id begins anew."""
         self._failures.pop(instance_id, None)
         self._times.pop(instance_id, None)
         self._until.pop(instance_id, None)
+        self._valid_until = -math.inf
+
+
+def _cumulative_weights(instances: Sequence[Instance]) -> list[float]:
+    return list(accumulate(instance.weight for instance in instances))
 
 
 def _load(instance: Instance, outstanding: Mapping[str, int]) -> float:

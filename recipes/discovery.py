@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from recipes._base.filecache import FileCache, Snapshot
+from recipes._base.functions import ask, check_function, tell
 from recipes._base.lifecycle import News, Openable
 from recipes._base.mirror import Change, Mirror
 from recipes.balancing import Ejection, Outliers, RoundRobin, Strategy
@@ -28,6 +29,9 @@ from recipes.formats import Format, Native, NoInstanceRecordError
 from recipes.instance import Instance, Status
 
 logger = logging.getLogger(__name__)
+
+TAG_SETS_MAX = 64
+"""For so many sets of tags a view remembers which instances have them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +49,7 @@ class InstanceChange:
     revision: int
 
 
-Listener = Callable[[InstanceChange], None]
+Listener = Callable[[InstanceChange], object]
 
 
 class Discovery(Openable):
@@ -96,6 +100,7 @@ class Discovery(Openable):
         self._cut = len(client.namespace) + len(prefix)
         self._instances: dict[str, Instance] = {}
         self._ready: tuple[Instance, ...] | None = None
+        self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
         self._outstanding: dict[str, int] = {}
         self._listeners: list[Listener] = []
         self._news = News()
@@ -145,12 +150,19 @@ class Discovery(Openable):
         candidates: Sequence[Instance] = self.available
         wanted = frozenset(tags)
         if wanted:
-            candidates = [instance for instance in candidates if wanted.issubset(instance.tags)]
+            candidates = self._having(wanted)
         if not candidates:
             raise NoInstanceError(self._why_none(wanted))
         if self._outliers is not None:
             candidates = self._outliers.keep(candidates)
-        return (strategy or self._strategy).pick(candidates, self._outstanding, key)
+        return ask((strategy or self._strategy).pick, candidates, self._outstanding, key)
+
+    def _having(self, tags: frozenset[str]) -> tuple[Instance, ...]:
+        if tags not in self._tagged:
+            if len(self._tagged) >= TAG_SETS_MAX:
+                self._tagged.clear()
+            self._tagged[tags] = tuple(instance for instance in self.available if tags.issubset(instance.tags))
+        return self._tagged[tags]
 
     def _why_none(self, tags: frozenset[str]) -> str:
         text = f"service {self.service!r} has no instance"
@@ -212,13 +224,13 @@ class Discovery(Openable):
         """
         holds = condition if condition is not None else _has_available
         await self._news.wait_for(
-            lambda: holds(self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
+            lambda: ask(holds, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
         )
         return self
 
     def on_change(self, listener: Listener) -> Listener:
         """Have ``listener(change)`` called on the loop at each change; usable as a decorator. It must not block."""
-        self._listeners.append(listener)
+        self._listeners.append(check_function("listener", listener))
         return listener
 
     # following
@@ -239,14 +251,12 @@ class Discovery(Openable):
                     self._outliers.forget(instance_id)
                 told.append(InstanceChange("removed", before, change.revision))
         self._ready = None
+        self._tagged.clear()
         if self._cache is not None:
             self._cache.save(self._mirror.state)
         for happened in told:
             for listener in list(self._listeners):
-                try:
-                    listener(happened)
-                except Exception:
-                    logger.exception("service %s: a listener failed", self.service)
+                tell(f"service {self.service}: a listener", listener, happened)
         self._news.tell()
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:

@@ -18,6 +18,7 @@ from recipes._base.contender import Contender, queue_prefix
 from recipes._base.holding import Held, OnLost
 from recipes._base.lifecycle import News
 from recipes._base.mirror import Change, Mirror
+from recipes._base.models import Storable, to_value
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
@@ -76,7 +77,7 @@ class Leadership(Held):
         super().__init__(contender, session, what=what)
         self._candidacy = candidacy
 
-    async def proclaim(self, value: str | bytes) -> None:
+    async def proclaim(self, value: Storable) -> None:
         """Change what the leader proclaims; the leadership goes on.
 
         Raises:
@@ -157,20 +158,18 @@ class Election:
         self._on_lost = on_lost
         self._candidacy()  # refuses wrong arguments here and now
 
-    def _candidacy(self, value: str | bytes | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
+    def _candidacy(self, value: Storable | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
         return _Candidacy(
             self._client,
             self.name,
             ttl=self._ttl,
             session=self._session,
             on_lost=self._on_lost,
-            owner=value,
+            owner=None if value is None else to_value(value),
             timeout=timeout,
         )
 
-    async def campaign(
-        self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None
-    ) -> Leadership:
+    async def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
         """Stand for election and wait to be elected.
 
         Args:
@@ -184,7 +183,7 @@ class Election:
         """
         return await self._candidacy(value).acquire(timeout=timeout)
 
-    def lead(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
+    def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
         On loss the body is cancelled and :class:`~recipes.errors.SessionLostError` raised, unless ``on_lost="event"``.
@@ -235,6 +234,7 @@ class _Observer:
     def __init__(self, client: Client, prefix: bytes) -> None:
         self._cut = len(client.namespace)
         self._candidates: dict[bytes, kv_pb2.KeyValue] = {}
+        self._first: kv_pb2.KeyValue | None = None  # None also while it has to be sought
         self._queue: deque[Leader | None] = deque()
         self._last: Leader | None = None
         self._told = False
@@ -247,6 +247,10 @@ class _Observer:
             if revision and change.revision != revision:
                 self._look()
             revision = change.revision
+            if (first := self._first) is not None and (
+                change.key == first.key or (change.new is not None and _created(change.new) < _created(first))
+            ):
+                self._first = None
             if change.new is None:
                 self._candidates.pop(change.key, None)
             else:
@@ -254,7 +258,9 @@ class _Observer:
         self._look()
 
     def _look(self) -> None:
-        first = min(self._candidates.values(), key=_created, default=None)
+        if self._first is None:
+            self._first = min(self._candidates.values(), key=_created, default=None)
+        first = self._first
         leader = None if first is None else Leader(KeyValue(first, self._cut))
         if self._told and leader == self._last:
             return

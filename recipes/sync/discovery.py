@@ -150,7 +150,7 @@ class Discovery(Face):
             self._wrap(run(self._inner.wait_for(None if condition is None else answering(condition), timeout=timeout))),
         )
 
-    def on_change(self, listener: Callable[[InstanceChange], None]) -> Callable[[InstanceChange], None]:
+    def on_change(self, listener: Callable[[InstanceChange], object]) -> Callable[[InstanceChange], object]:
         """Have ``listener(change)`` called at each change; usable as a decorator. It must not block."""
         call(self._inner.on_change, telling(listener))
         return listener

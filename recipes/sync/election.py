@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from recipes._base.holding import OnLost
+    from recipes._base.models import Storable
     from recipes.client.txn import Compare
     from recipes.election import Leader
     from recipes.errors import SessionLostError
@@ -24,7 +25,7 @@ class Leadership(Face):
 
     _inner: source.Leadership
 
-    def proclaim(self, value: str | bytes) -> None:
+    def proclaim(self, value: Storable) -> None:
         """Change what the leader proclaims; the leadership goes on.
 
         Raises:
@@ -128,7 +129,7 @@ class Election(Face):
         """What is led, below the client's namespace."""
         return self._inner.name
 
-    def campaign(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
+    def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
         """Stand for election and wait to be elected.
 
         Args:
@@ -142,7 +143,7 @@ class Election(Face):
         """
         return cast("Leadership", self._wrap(run(self._inner.campaign(value, timeout=timeout))))
 
-    def lead(self, value: str | bytes | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
+    def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
         On loss :class:`~recipes.errors.SessionLostError` is raised at the end of the body, unless ``on_lost="event"``.

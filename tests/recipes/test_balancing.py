@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
+from collections.abc import Callable
+from datetime import timedelta
 
 import pytest
 
 from recipes import Ejection, Instance, Rendezvous, RoundRobin, TwoChoices, WeightedRandom, ZoneFirst
-from recipes.balancing import Outliers
+from recipes.balancing import Outliers, Strategy
 
 SMALL = Instance("s", "1", "a:1", {"zone": "a"}, weight=1)
 LARGE = Instance("s", "2", "b:1", {"zone": "b"}, weight=9)
@@ -107,3 +110,40 @@ def test_when_too_many_fail_the_longest_out_stay_out() -> None:
 def test_numbers_that_make_no_sense(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Ejection(**wrong)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("count", [100, 1000])
+@pytest.mark.parametrize("make", [RoundRobin, WeightedRandom, TwoChoices, lambda: ZoneFirst("a", WeightedRandom())])
+def test_a_pick_looks_at_few_of_the_instances(make: Callable[[], Strategy], count: int) -> None:
+    looks = 0
+
+    class Noted(Instance):
+        def __getattribute__(self, name: str) -> object:
+            nonlocal looks
+            looks += 1
+            return super().__getattribute__(name)
+
+    instances = tuple(Noted("s", f"{number:04}", "a:1", {"zone": "a"}) for number in range(count))
+    strategy, outliers = make(), Outliers(Ejection(failures=1, seconds=timedelta(minutes=1)), Clock())
+    outliers.report("0007", failed=True)
+    strategy.pick(outliers.keep(instances), {})
+    looks = 0
+    assert "0007" not in {strategy.pick(outliers.keep(instances), {}).id for _ in range(100)}
+    assert looks <= 12 * 100
+
+
+def test_who_is_left_out_changes_while_the_instances_stay_the_same() -> None:
+    clock, instances = Clock(), (SMALL, LARGE, THIRD)
+    outliers = Outliers(Ejection(failures=1, seconds=10, share_max=1), clock)
+    outliers.report(SMALL.id, failed=True)
+    assert outliers.keep(instances) == (LARGE, THIRD)
+    clock.seconds = 5
+    outliers.report(LARGE.id, failed=True)
+    assert outliers.keep(instances) == (THIRD,)
+    clock.seconds = 10
+    assert outliers.keep(instances) == (SMALL, THIRD)
+
+
+def test_an_async_judge_of_failures_is_refused() -> None:
+    with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
+        Ejection(is_failure=asyncio.sleep)
