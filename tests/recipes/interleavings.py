@@ -130,6 +130,7 @@ async def contest(
     seed: int,
     *,
     disturb: Callable[[], Awaitable[None]] | None = None,
+    tasks: int = 1,
 ) -> Referee:
     """Play one contest.
 
@@ -139,6 +140,7 @@ async def contest(
         name: One of ``CONTESTS``.
         seed: Determines what everybody tries to do.
         disturb: What else happens meanwhile.
+        tasks: How many contend in each client.
 
     Raises:
         HistoryError: a stale write was accepted.
@@ -148,7 +150,9 @@ async def contest(
         clients = [Client(endpoints, namespace=namespace, timeout=30) for _ in range(CLIENTS)]
         try:
             async with judged(observer) as referee, asyncio.timeout(SECONDS):
-                runs = [Contestant(kv, observer, referee, name, f"{seed} {n}").run() for n, kv in enumerate(clients)]
+                runs = [
+                    Contestant(kv, observer, referee, name, f"{seed} {n}").run() for n, kv in enumerate(clients * tasks)
+                ]
                 await asyncio.gather(*runs, *([] if disturb is None else [disturb()]))
         finally:
             for kv in clients:
@@ -168,14 +172,16 @@ async def lose_the_leader(cluster: EmbeddedCluster, rng: random.Random) -> None:
     await asyncio.to_thread(cluster.restore)
 
 
-async def campaign(endpoints: str | Sequence[str], seeds: Iterable[int], cluster: EmbeddedCluster | None = None) -> int:
+async def campaign(
+    endpoints: str | Sequence[str], seeds: Iterable[int], cluster: EmbeddedCluster | None = None, tasks: int = 1
+) -> int:
     """Play all contests of some seeds; answer how many writes were accepted."""
     writes = 0
     for seed in seeds:
         rng = random.Random(seed)
         disturb = None if cluster is None else lambda rng=rng: lose_the_leader(cluster, rng)
         for name in CONTESTS:
-            writes += (await contest(endpoints, f"{name}-{seed}/", name, seed, disturb=disturb)).accepted
+            writes += (await contest(endpoints, f"{name}-{seed}/", name, seed, disturb=disturb, tasks=tasks)).accepted
     return writes
 
 
@@ -185,15 +191,16 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=100)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--server", choices=["kvserver", "etcd", "cluster"], default="kvserver")
+    parser.add_argument("--tasks", type=int, default=1, help="contenders in each client; many count together")
     arguments = parser.parse_args()
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     began = time.monotonic()
     if arguments.server == "cluster":
         with EmbeddedCluster(3) as cluster:
-            writes = asyncio.run(campaign(cluster.endpoints, seeds, cluster))
+            writes = asyncio.run(campaign(cluster.endpoints, seeds, cluster, arguments.tasks))
     else:
         with EmbeddedNode() if arguments.server == "kvserver" else GenuineEtcd(args=["--unsafe-no-fsync"]) as server:
-            writes = asyncio.run(campaign(server.endpoint, seeds))
+            writes = asyncio.run(campaign(server.endpoint, seeds, tasks=arguments.tasks))
     print(
         f"{arguments.server}, {time.monotonic() - began:.0f} s: {len(seeds)} seeds, {len(CONTESTS)} contests each, "
         f"{writes} guarded writes accepted, none was stale"

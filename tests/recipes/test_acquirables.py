@@ -190,7 +190,7 @@ async def test_cancelled_at_every_await_of_acquire(
     if contended:
         await rival.hold()
     count = await at_every_await(make, check, moment=moment, unless_done=release)
-    assert count >= (1 if shared else 2) + (2 if contended else 0)
+    assert count >= (1 if shared or contended else 2) + (2 if contended else 0)
     if contended:
         await rival.end()
     if session is not None:

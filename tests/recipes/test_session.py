@@ -2,10 +2,21 @@ from __future__ import annotations
 
 import asyncio
 import time
+from typing import Any
 
 import pytest
 
-from recipes import Client, LeaseNotFoundError, Session, SessionLostError, SessionState, UnavailableError
+from kvserver.errors import Code
+from recipes import (
+    Client,
+    LeaseNotFoundError,
+    OutcomeUnknownError,
+    Session,
+    SessionLostError,
+    SessionState,
+    UnavailableError,
+    sync,
+)
 from recipes.client import clock
 from recipes.testing import FaultProxy, drop_connection, expire_session, pause_session, resume_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await
@@ -206,3 +217,33 @@ async def test_misuse_is_told(kv: Client) -> None:
     async with session:
         with pytest.raises(RuntimeError, match="opened once"):
             await session.open()
+
+
+async def test_opening_pauses_after_every_lost_answer(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
+    grant = kv.rpc.lease.grant
+
+    async def bad_gateway(request: Any, *, timeout: float) -> Any:
+        steps.append("grant")
+        if steps.count("grant") < 3:
+            raise OutcomeUnknownError(Code.UNAVAILABLE, "HTTP status 502")
+        return await grant(request, timeout=timeout)
+
+    monkeypatch.setattr(kv.rpc.lease, "grant", bad_gateway)
+    monkeypatch.setattr("recipes.session.Backoff.next", lambda _: steps.append("pause") or 0)
+    async with Session(kv, ttl=60):
+        assert steps == ["grant", "pause", "grant", "pause", "grant"]
+
+
+async def test_an_event_is_true_when_it_is_set(kv: Client) -> None:
+    async with Session(kv) as session:
+        events = [session.lost, sync.Event(session.lost)]
+        assert not any(events)
+    assert all(events)
+
+
+async def test_an_async_listener_is_run(kv: Client) -> None:
+    told: asyncio.Queue[SessionState] = asyncio.Queue()
+    async with Session(kv, ttl=60) as session:
+        session.add_listener(told.put)
+    assert await asyncio.wait_for(told.get(), SECONDS) is SessionState.LOST
