@@ -151,6 +151,7 @@ class Claimer:
                     return await self._count(session, found)
             elif error.message == TooManyOperationsError.message and self.jobs_max > 1:
                 self.jobs_max //= 2
+                logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self.jobs_max)
                 return []
             elif carried and not may_pass(error):
                 return []  # the next txn shows whose fault it was
@@ -210,8 +211,8 @@ class Claimer:
         when(key=claim, target=Compare.CREATE, create_revision=0)
         when(key=key, target=Compare.CREATE, create_revision=place.create_revision)
         then().request_range.key = key
-        count = then().request_txn
         then(request_put={"key": claim, "value": name, "lease": lease})
+        count = then().request_txn
         # A record that came with a ready item says "no tries"; one that came with a delayed item may be of a failure.
         newest = place.create_revision if place.undelayed else 0
         count.compare.add(key=tries, target=Compare.MOD, result=Compare.LESS, mod_revision=newest + 1)
@@ -228,7 +229,7 @@ class Claimer:
                 link = inner[0].response_txn
                 inner = link.responses[:]
                 if link.succeeded:
-                    count, tries = inner[1].response_txn, _FIRST_TRY
+                    count, tries = inner[2].response_txn, _FIRST_TRY
                     if not count.succeeded:
                         tries = Tries.decode(self._range(count.responses[0]).first)
                     claimed.append(Claimed(place, inner[0].response_range.kvs[0].value, token, tries, count.succeeded))

@@ -18,10 +18,12 @@ from dataclasses import dataclass, field
 from itertools import groupby, takewhile
 from typing import Protocol
 
-from recipes._base.queue_store import Place, QueueStore, id_in
+from kvserver.errors import TooManyOperationsError
+from recipes._base.queue_store import Place, QueueStore, id_in, read
 from recipes.client.clock import now
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
+from recipes.errors import ClientError
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +142,13 @@ class Head:
             gaps = self._gaps(bookmark)
             if ends_early := gaps[-1][0] < horizon:
                 gaps[-1] = gaps[-1][0], horizon
-            result = await store.client.txn(then=self._reads(bookmark, gaps, limit), timeout=timeout)
+            try:
+                result = await read(store.client, self._reads(bookmark, gaps, limit), timeout)
+            except ClientError as error:
+                if error.message != TooManyOperationsError.message or not bookmark.marks:
+                    raise
+                bookmark = Bookmark()  # these servers allow fewer than is usual
+                continue
             answers = map(result.range, range(len(result.responses)))
             claims = next(answers)
             ranges = [next(answers) for _ in gaps]

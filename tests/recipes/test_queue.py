@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, field
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,7 +27,7 @@ from recipes import (
     QueueStats,
     SessionLostError,
 )
-from recipes._base import queue_store
+from recipes._base import queue_search, queue_store
 from recipes._base.safe_writes import finish
 from recipes.client import servertime
 from recipes.client.channel import Channel
@@ -554,6 +555,39 @@ async def test_json_as_instances_of_a_model(kv: Client) -> None:
         with pytest.raises(ValueError, match="grams"):
             job.json(Parcel)
         assert (await jobs.claim(timeout=SECONDS)).item.json(Parcel).grams == 7
+
+
+async def test_models_are_put_as_json(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put(Letter("ada"))
+    await queue.put_many([Parcel(to="bob", grams=7), [1]])
+    async with queue.consumer() as jobs:
+        assert (await jobs.claim()).json(Letter) == Letter("ada")
+        assert (await jobs.claim()).json(Parcel) == Parcel(to="bob", grams=7)
+        assert (await jobs.claim()).json() == [1]
+
+
+@pytest.mark.parametrize("name", [None, "letter"])
+@pytest.mark.parametrize("state", ["ready", "delayed", "released", "to be tried again", "revived"])
+async def test_an_item_that_waits_can_be_cancelled(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, state: str, name: str | None
+) -> None:
+    monkeypatch.setattr(queue_search, "PAGE_KEYS", 2)
+    queue = Queue(kv, "mail", max_tries=1 if state == "revived" else 5)
+    ids = await queue.put_many(["a", "b", "c"], delay=timedelta(hours=state == "delayed"), id=name)
+    if state not in ("ready", "delayed"):
+        async with queue.consumer() as jobs:
+            for job in [await jobs.claim(timeout=SECONDS) for _ in ids]:
+                assert not await queue.cancel(job.id), "a consumer has it"
+                await (job.release() if state == "released" else job.nack(delay=timedelta(hours=1)))
+    if state == "revived":
+        assert not await queue.cancel(ids[0]), "it is a dead letter"
+        await queue.retry()
+    while ids:
+        last = ids.pop()
+        assert await queue.cancel(last)
+        assert not await queue.cancel(last)
+        assert {key.rpartition("/")[2] for key in await keys(kv)} == set(ids)
 
 
 async def test_closing_ends_the_readers(kv: Client) -> None:

@@ -1,12 +1,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Coroutine
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from recipes import AcquireTimeoutError, Client, SessionLostError, Work, WorkJob
+from recipes import AcquireTimeoutError, Client, JobFailedError, NoResultError, SessionLostError, Work, WorkJob
+from recipes._base import wait_until
 from recipes.testing import expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
@@ -126,3 +129,101 @@ async def test_a_job_with_a_name_is_given_once_until_its_result_is_forgotten(kv:
         await work.forget("cat")
         await work.submit("cat.png", id="cat")
         assert (await jobs.next(timeout=SECONDS)).id == "cat"
+
+
+async def waiting_for_result(kv: Client, job_id: str) -> asyncio.Task[bytes]:
+    """Return a task that has begun to watch for a result, with a client that does nothing else."""
+    task = asyncio.create_task(Work(kv, "thumbnails").result(job_id, timeout=SECONDS))
+    while not (kv._core.watches._subscriptions or task.done()):
+        await kv.get("anything")
+    return task
+
+
+@pytest.fixture
+def only_watches_wake(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wait_until, "LOOK_SECONDS", 3600)
+
+
+@pytest.mark.usefixtures("only_watches_wake")
+@pytest.mark.parametrize("worker", [None, "ada"])
+@pytest.mark.parametrize("name", [None, "cat"])
+class TestWhoWaitsForAResult:
+    async def test_is_told_of_the_last_failure(
+        self, kv: Client, connect: Connect, worker: str | None, name: str | None
+    ) -> None:
+        work = Work(kv, "thumbnails", max_tries=2)
+        job_id = await work.submit("cat.png", worker=worker, id=name)
+        early = await waiting_for_result(await connect(), job_id)
+        async with work.worker("ada") as ada:
+            await (await ada.next(timeout=SECONDS)).nack("busy", delay=0.01)
+            await (await ada.next(timeout=SECONDS)).nack("no such picture")
+        for waiting in (early, work.result(job_id, timeout=SECONDS)):
+            with pytest.raises(JobFailedError, match="try 2 failed: no such picture") as caught:
+                await waiting
+            assert (caught.value.error, caught.value.tries) == ("no such picture", 2)
+
+    async def test_is_told_of_a_cancellation(
+        self, kv: Client, connect: Connect, worker: str | None, name: str | None
+    ) -> None:
+        work = Work(kv, "thumbnails")
+        job_id = await work.submit("cat.png", worker=worker, id=name)
+        waiting = await waiting_for_result(await connect(), job_id)
+        assert await work.cancel(job_id)
+        assert not await work.cancel(job_id)
+        with pytest.raises(NoResultError, match="cancelled"):
+            await waiting
+        assert not await kv.range("", prefix=True)
+
+    async def test_follows_a_job_that_is_moved(
+        self, kv: Client, connect: Connect, worker: str | None, name: str | None
+    ) -> None:
+        work = Work(kv, "thumbnails", max_tries=1)
+        job_id = await work.submit("cat.png", worker=worker, id=name)
+        async with work.worker("bob") as bob:
+            if worker is None:
+                await (await bob.next(timeout=SECONDS)).nack()
+                assert await work.queue.retry() == 1
+            waiting = await waiting_for_result(await connect(), job_id)
+            await work.reassign("ada")
+            async with await bob.next(timeout=SECONDS) as job:
+                job.set_result({"width": 7})
+        assert json.loads(await waiting) == {"width": 7}
+
+
+async def test_a_result_that_has_expired_is_not_waited_for(kv: Client) -> None:
+    work = Work(kv, "thumbnails", keep=timedelta(hours=1))
+    running = asyncio.create_task(work.run(lambda job: job.set_result("small")))
+    for _ in range(2):  # the second result finds the lease of the first one gone
+        job_id = await work.submit("cat.png")
+        assert await work.result(job_id, timeout=SECONDS) == b"small"
+        await kv.revoke_lease((await kv.range(f"work.results/thumbnails/{job_id}"))[0].lease_id)
+        with pytest.raises(NoResultError, match="has expired"):
+            await work.result(job_id, timeout=SECONDS)
+    work.stop()
+    await running
+
+
+async def test_a_name_may_be_waited_for_before_its_job_is_given(kv: Client, connect: Connect) -> None:
+    waiting = await waiting_for_result(await connect(), "cat")
+    work = Work(kv, "thumbnails")
+    await work.submit("cat.png", id="cat")
+    async with work.worker() as jobs, await jobs.next(timeout=SECONDS) as job:
+        job.set_result("small")
+    assert await waiting == b"small"
+
+
+async def test_the_inbox_goes_before_a_backlog_that_is_being_worked_through(kv: Client) -> None:
+    work = Work(kv, "thumbnails")
+    ids = [await work.submit(text) for text in "abc"]
+    seen = []
+
+    async def handle(job: WorkJob) -> None:
+        seen.append(job.text)
+        if job.text.islower():
+            await work.submit(job.text.upper(), worker="ada")
+
+    running = asyncio.create_task(work.run(handle, name="ada"))
+    await work.result(ids[-1], timeout=SECONDS)
+    work.stop()
+    await running
+    assert seen[:5] == list("aAbBc")

@@ -1,0 +1,139 @@
+"""Thirty workers of this release and the one before share a queue, while some are killed and some stand still.
+
+The store's history is the judge. ``QUEUE_WORKERS_ITEMS=20000 QUEUE_WORKERS_PROCESSES=30`` make a long run of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from recipes import Client, Queue, WatchEvent
+from tests.released.checkout import ROOT, SECOND, checkout
+from tests.support.etcd import GenuineEtcd
+from tests.support.processes import NodeProcess, ServerProcess
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+WORKERS = 30
+SLOTS = 3
+PROCESSES = int(os.environ.get("QUEUE_WORKERS_PROCESSES", "6"))
+ITEMS = int(os.environ.get("QUEUE_WORKERS_ITEMS", "600"))
+SECONDS = 100
+
+PROGRAM = f"""
+import asyncio, sys
+from recipes import Client, Put, Queue
+
+async def work(endpoint, name):
+    async with Client(endpoint) as kv:
+        async def handle(job):
+            while not await kv.get("go/" + name):
+                await asyncio.sleep(0.3)
+            if job.tries == 1 and job.text.endswith("7"):
+                await job.nack("once more", delay=0.01)
+            else:
+                await kv.txn(when=[job.guard()], then=[Put("queues/mail/handled/" + job.id, str(job.fencing_token))])
+
+        await Queue(kv, "mail", max_tries=100, retry_delay=0).run(handle, concurrency={SLOTS}, ttl=2, owner=name)
+
+async def main():
+    await asyncio.gather(*(work(*sys.argv[1:]) for _ in range({WORKERS // PROCESSES})))
+
+asyncio.run(main())
+"""
+
+
+@contextmanager
+def workers(packages: Path, endpoint: str, number: int) -> Iterator[subprocess.Popen[bytes]]:
+    command = [sys.executable, "-P", "-c", PROGRAM, endpoint, str(number)]
+    with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(packages)}) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+class Judge:
+    """Follows the keys of the queue."""
+
+    def __init__(self) -> None:
+        self.claims: dict[str, WatchEvent] = {}
+        self.finished: Counter[str] = Counter()
+        self.handlers: set[int] = set()
+        self._claimed: Counter[str] = Counter()
+        self._handled: set[str] = set()
+
+    @property
+    def busy(self) -> set[int]:
+        """The processes that have claims."""
+        return {int(claim.text.split()[0]) for claim in self.claims.values()}
+
+    def see(self, event: WatchEvent) -> None:
+        kind, item = event.key.split("/")[2], event.key.rpartition("/")[2]
+        if kind == "claims" and event.is_put:
+            assert item not in self.claims, "one consumer at a time"
+            self.claims[item] = event
+            self._claimed[item] += 1
+            self._handled.discard(item)
+            assert sum(claim.item.lease_id == event.item.lease_id for claim in self.claims.values()) <= SLOTS
+        elif kind == "claims":
+            del self.claims[item]
+        elif kind == "handled":
+            assert int(event.text) == self.claims[item].revision
+            self._handled.add(item)
+            self.handlers.add(int(self.claims[item].text.split()[0]))
+        elif kind == "tries" and event.is_put:
+            assert json.loads(event.value)["tries"] <= self._claimed[item]
+        elif kind == "tries":
+            assert item in self._handled, "acknowledged by its last consumer, after the work"
+            self.finished[item] += 1
+
+
+@pytest.mark.parametrize("kind", [GenuineEtcd, NodeProcess])
+async def test_each_item_is_finished_once(kind: type[ServerProcess]) -> None:
+    judge = Judge()
+    releases = (ROOT, checkout(SECOND))
+    with kind(args=["--unsafe-no-fsync"]) as server, ExitStack() as stack:
+        async with (
+            asyncio.timeout(SECONDS),
+            Client(server.endpoint, timeout=SECONDS) as kv,
+            kv.watch("queues/mail/", prefix=True) as events,
+        ):
+            queue, ids = Queue(kv, "mail"), []
+            for batch in range(ITEMS // 50):
+                ids += await queue.put_many([str(number) for number in range(50)], priority=batch % 3)
+            fleet = [stack.enter_context(workers(releases[n % 2], server.endpoint, n)) for n in range(PROCESSES)]
+            killed, paused, others = set(range(2)), set(range(2, 4)), set(range(4, PROCESSES))
+            while len(judge.busy) < PROCESSES:
+                judge.see(await events.next())
+            for number in range(PROCESSES):
+                await kv.put(f"go/{number}", "")
+            while len(judge.finished) < ITEMS // 5:
+                judge.see(await events.next())
+            for number in killed | paused:
+                fleet[number].send_signal(signal.SIGKILL if number in killed else signal.SIGSTOP)
+            while judge.busy - others:
+                judge.see(await events.next())
+            for number in paused:
+                fleet[number].send_signal(signal.SIGCONT)
+            judge.handlers.clear()
+            while len(judge.finished) < len(ids):
+                judge.see(await events.next())
+            while not judge.handlers >= paused:  # they take part again
+                ids += await queue.put_many(["more"] * 30)
+                while len(judge.finished) < len(ids):
+                    judge.see(await events.next())
+            assert judge.finished == Counter(ids)
+            stats = await queue.stats()
+            assert (stats.ready, stats.delayed, stats.claimed, stats.dead) == (0, 0, 0, 0)
