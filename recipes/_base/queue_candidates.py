@@ -24,12 +24,6 @@ CHOICES = 32
 LINKS_MAX = 4
 """Candidates in a chain."""
 
-NEAR_MAX = 192
-"""A txn brings news of so many of the first candidates at most."""
-
-CHECKED_MIN = 4
-"""Items that each txn of a consumer with rivals lists, at least."""
-
 REMEMBERED_MAX = 512
 """Keys of free items that a consumer remembers."""
 
@@ -37,13 +31,16 @@ LOOK_SECONDS = 0.25
 """How long a look is relied on; so long an item that another consumer gave back or lost may be passed over."""
 
 NEWS_SECONDS = 0.02
-"""How long a consumer with rivals relies on what its last txn showed."""
+"""How long a consumer with rivals relies on what its last txn showed, unless asking again takes longer."""
 
 ALONE = 0.05
 """Rivals that take fewer items than this between two txns, on average, do not count."""
 
+MISSED_MAX = 0.4
+"""So many items, on average, may come and go between two txns before it pays to list the items too."""
+
 WEIGHT = 0.25
-"""The share of the last txn in that average."""
+"""The share of the last txn in these averages."""
 
 
 class Candidates:
@@ -63,7 +60,7 @@ class Candidates:
         self.untried = self.crowded = False
         self._more = False
         self._found = 0
-        self._until = self._heard_at = 0.0
+        self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
         self._rivalry = 0.0  # items that others take between two txns
         self._missed = 0.0  # those of them that were finished before their claims were seen
 
@@ -75,7 +72,7 @@ class Candidates:
     def suffice(self, wanted: int) -> bool:
         """Return whether so many jobs can be claimed without another look."""
         time = now()
-        if time >= self._until or (self.has_rivals and time - self._heard_at > NEWS_SECONDS):
+        if time >= self._until or (self.has_rivals and time - self._heard_at > max(NEWS_SECONDS, self._round_trip)):
             return False
         return len(self.free) >= (self.width(wanted) if self._more and not self.untried else 1)
 
@@ -103,8 +100,12 @@ class Candidates:
         return max(wanted * self._links(wanted), min(CHOICES, wanted + int(3 * self._rivalry)))
 
     def to_check(self, wanted: int) -> int:
-        """Return how many items a txn should list to see which are finished: few while their claims tell enough."""
-        return CHECKED_MIN + int(min(1, self._missed / 2) * self.width(wanted))
+        """Return how many items a txn should list to see which are finished: none while their claims tell enough."""
+        return self.width(wanted) if self._missed > MISSED_MAX else 0
+
+    def near(self, wanted: int) -> list[Place]:
+        """Return the items that a txn brings news of: those that rivals have probably come to by then."""
+        return self.free[: self.width(wanted) + CHOICES + int(self._rivalry)]
 
     def _links(self, wanted: int) -> int:
         return min(LINKS_MAX, 1 + math.ceil(self._rivalry / wanted)) if self.has_rivals else 1
@@ -122,18 +123,22 @@ class Candidates:
             first[wanted:] = [first[index] for index in sorted(random.sample(others, spare))]
         return [first[start::wanted] for start in range(min(wanted, len(first)))]
 
-    def strike(self, claimed: set[str], gone: set[str], won: int, revision: int) -> None:
+    def sent(self) -> None:
+        """Take note that a txn is on its way."""
+        self.untried, self._sent_at = False, now()
+
+    def strike(self, near: list[Place], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
         """Take note of a txn.
 
         Args:
+            near: What :meth:`near` returned for it.
             claimed: The ids of items whose claims it read.
             gone: Those of items that it claimed itself, or found in another way not to be free.
             won: How many it claimed.
             revision: Its revision.
         """
-        near = self.free[:NEAR_MAX]
         unclaimed = [place for place in near if place.id not in claimed]
-        self.free[:NEAR_MAX] = left = [place for place in unclaimed if place.id not in gone]
+        self.free[: len(near)] = left = [place for place in unclaimed if place.id not in gone]
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
         self.crowded = not won and self._more and self._rivalry >= LINKS_MAX - 1
@@ -143,3 +148,6 @@ class Candidates:
         else:
             self._rivalry += (lost - self._rivalry) * (1 if not won and lost > self._rivalry else WEIGHT)
         self.heard_revision, self._heard_at = revision, now()
+        self._round_trip = self._heard_at - self._sent_at
+        if not left:
+            self.doubt()  # rivals may be far ahead

@@ -26,7 +26,7 @@ from typing import Protocol, TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
-from recipes._base.queue_candidates import NEAR_MAX, Candidates
+from recipes._base.queue_candidates import Candidates
 from recipes._base.queue_head import Head, keys_of
 from recipes._base.queue_store import Place, QueueStore, Tries, id_in
 from recipes._base.safe_writes import fence
@@ -136,10 +136,11 @@ class Claimer:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
         carried = along.txns if along else []
-        glance = self._glance(wanted) if candidates.has_rivals else []
+        near = candidates.near(wanted)
+        glance = self._glance(near, candidates.to_check(wanted)) if candidates.has_rivals else []
         request = Txn(then=[*carried, *glance]).message(self._client.namespace)
         self._compose(request.success.add().request_txn, chains, name, session, rather)
-        candidates.untried = False
+        candidates.sent()
         try:
             response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
@@ -165,9 +166,9 @@ class Claimer:
             candidates.doubt()
             return None
         revision = response.header.revision
-        taken, gone = self._news(glance[1], answers[len(carried) :]) if glance else (set(), set())
+        taken, gone = self._news(near, glance[-1], answers[len(carried) :]) if glance else (set(), set())
         claimed = self._won(chains, last.response_txn.responses[:], revision, gone)
-        candidates.strike(taken, gone, len(claimed), revision)
+        candidates.strike(near, taken, gone, len(claimed), revision)
         return await self._count(session, claimed)
 
     def _timeout(self, session: Session) -> float:
@@ -236,26 +237,25 @@ class Claimer:
                     break
         return claimed
 
-    def _glance(self, wanted: int) -> list[Get]:
-        """Return the reads that show which of the first candidates rivals have claimed, or finished."""
-        store, candidates = self._store, self.candidates
-        near = candidates.free[:NEAR_MAX]
-        ids = [place.id for place in near]
-        keys = [place.key for place in near if place.undelayed == near[0].undelayed]
-        first, last, since = store.claim_key(min(ids)), store.claim_key(max(ids)), candidates.heard_revision + 1
-        return [
-            Get(first, range_end=last + "\0", keys_only=True, min_mod_revision=since),
-            Get(min(keys), range_end=max(keys) + "\0", keys_only=True, limit=candidates.to_check(wanted)),
-        ]
+    def _glance(self, near: list[Place], to_check: int) -> list[Get]:
+        """Return the reads that show which of these candidates rivals have claimed, and perhaps which are finished."""
+        ids = sorted([place.id for place in near])
+        first, last = self._store.claim_key(ids[0]), self._store.claim_key(ids[-1])
+        reads = [Get(first, range_end=last + "\0", keys_only=True, min_mod_revision=self.candidates.heard_revision + 1)]
+        if to_check:
+            keys = sorted([place.key for place in near if place.undelayed == near[0].undelayed])
+            reads.append(Get(keys[0], range_end=keys[-1] + "\0", keys_only=True, limit=to_check))
+        return reads
 
-    def _news(self, listing: Get, answers: list[ResponseOp]) -> tuple[set[str], set[str]]:
+    def _news(self, near: list[Place], listing: Get, answers: list[ResponseOp]) -> tuple[set[str], set[str]]:
         """Return the ids that a glance showed to be claimed, and those of candidates that it showed to be gone."""
-        claims, items = map(self._range, answers)
+        claimed = set(map(id_in, keys_of(self._range(answers[0]))))
+        if len(answers) == 1:
+            return claimed, set()
+        items = self._range(answers[1])
         there = keys_of(items)
         start, end = str(listing.key), max(there) if items.more else str(listing.range_end)
-        near = self.candidates.free[:NEAR_MAX]
-        gone = {place.id for place in near if end > place.key >= start and place.key not in there}
-        return set(map(id_in, keys_of(claims))), gone
+        return claimed, {place.id for place in near if start <= place.key < end and place.key not in there}
 
     def _range(self, answer: ResponseOp) -> RangeResult:
         return RangeResult(answer.response_range, len(self._client.namespace))
