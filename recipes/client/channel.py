@@ -32,6 +32,7 @@ from recipes.client.backoff import pause_seconds
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
 from recipes.client.lookout import Lookout
+from recipes.client.loop_end import sweep_at_end
 from recipes.client.pool import Pool
 from recipes.client.refusals import missing_right
 from recipes.client.settings import ChannelConfig
@@ -85,6 +86,7 @@ class Channel:
         "_rng",
         "_rounds_failed",
         "_several",
+        "_sweeper",
         "_timeout",
         "_token",
         "_token_refused",
@@ -442,6 +444,7 @@ class Channel:
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
+            self._sweeper = sweep_at_end(loop)
             self._in_background = on_background_thread()
             resuming, self._resuming = self._resuming, []
             for resume in resuming:

@@ -1,0 +1,81 @@
+"""A program that ends without closing anything: the library leaves no task behind, and so says nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+
+from recipes import Client, Lock
+
+SCRIPT = """
+import asyncio, sys
+from recipes import *
+
+async def follow_at_the_end(kv):
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await kv.get("k")
+        await Cache(kv, "late/").open()
+
+async def hold(kv):
+    async with Lock(kv, "job", ttl=60):
+        await asyncio.Event().wait()
+
+async def main(steps):
+    kv = Client(sys.argv[1], namespace=f"{sys.argv[2]}{steps}/", timeout=60)
+    view = await Registry(kv).discover("shop").open()
+    await Queue(kv, "mail").put("hello")
+    tasks = [asyncio.create_task(work) for work in (
+        follow_at_the_end(kv), hold(kv), hold(kv), Partitioner(kv, "users", 16, ttl=60).open(),
+        Registry(kv).register("shop", "a:1", ttl=60).open(), Queue(kv, "mail").run(lambda job: kv.get("k")),
+    )]
+    for _ in range(steps):
+        await kv.put("k", "v")
+
+for steps in range(1, 13):
+    asyncio.run(main(steps))
+raise SystemExit("the input file is missing")
+"""
+
+
+def test_a_programs_own_error_is_all_that_is_said(endpoint: str, namespace: str) -> None:
+    command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, endpoint, namespace]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert ended.stderr == "the input file is missing\n"
+
+
+def test_a_generator_that_the_loop_closes_still_gives_back_its_lock(endpoint: str, namespace: str) -> None:
+    holders = []
+
+    async def rows() -> AsyncIterator[None]:
+        async with Client(endpoint, namespace=namespace, timeout=60) as kv:
+            try:
+                async with Lock(kv, "job", ttl=60, on_lost="event"):
+                    yield
+            finally:
+                holders.append(await Lock(kv, "job").holder())
+
+    async def main() -> None:
+        await anext(unfinished)
+
+    unfinished = rows()
+    asyncio.run(main())
+    assert holders == [None]
+
+
+def test_a_client_that_is_collected_ends_no_task_of_the_next(endpoint: str, namespace: str) -> None:
+    async def use() -> None:
+        async with Client(endpoint, namespace=namespace, timeout=60) as kv:
+            await asyncio.create_task(kv.put("k", "v"))
+
+    async def main() -> None:
+        await use()
+        await asyncio.sleep(0)
+        gc.collect()
+        await use()
+
+    asyncio.run(main())
