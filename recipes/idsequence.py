@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
-from recipes.client.forking import tell_after_fork
+from recipes.client.forking import notice_fork, tell_after_fork
 from recipes.counter import Counter
 
 BLOCK_MAX = 1_000_000_000
@@ -60,6 +60,7 @@ class IdSequence:
             OutcomeUnknownError: the answer was lost; numbers may have been skipped, none is given twice.
             ClientError: the servers refused.
         """
+        notice_fork()
         if self._next > self._last:
             async with self._reserving:
                 if self._next > self._last:  # still, after waiting for another task's reservation

@@ -25,7 +25,7 @@ from recipes._base.filecache import Snapshot, State
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import now
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.keys import to_text
 from recipes.client.listing import list_range
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
@@ -122,6 +122,7 @@ class Mirror(WatchSink):
 
     def wake(self) -> None:
         """Follow again if this is a forked child where that has not begun; for whoever reads the mirror."""
+        notice_fork()
         if self._stale_since is not None:
             self._client._core.wake()
 

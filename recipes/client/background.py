@@ -78,9 +78,18 @@ def background_loop() -> asyncio.AbstractEventLoop:
             thread.start()
             if _started is None:
                 _started = (loop, thread)
+                if _is_uwsgi_master():
+                    from recipes.client.uwsgi_master import park_during_forks
+
+                    park_during_forks(loop)
             else:  # a signal's handler was faster, within this very thread
                 loop.call_soon_threadsafe(loop.stop)
         return _started[0]
+
+
+def _is_uwsgi_master() -> bool:
+    worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
+    return worker_id is not None and worker_id() == 0
 
 
 def post(function: Callable[[T], object], argument: T) -> None:
