@@ -19,7 +19,10 @@ _STALE_TEXTS = (
     "etcdserver: invalid auth token",  # it expired, or the password was changed
     "etcdserver: user name is empty",  # users were enabled while the program ran
     "etcdserver: revision of auth store is old",  # a signed token, after any change of users or roles
-    "auth: revision in header is old",  # the same, where a server does not translate it
+    # The same three where etcd 3.5.1 does not translate them, as for a snapshot.
+    "auth: invalid auth token",
+    "auth: user name is empty",
+    "auth: revision in header is old",
 )
 STALE_TOKEN_TEXTS = frozenset(_STALE_TEXTS)
 

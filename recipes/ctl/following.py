@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from kvserver.errors import Code
+from kvserver.errors import Code, InvalidAuthTokenError, PermissionDeniedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import INVALID_WATCH_ID
 from recipes.ctl.transport import CANCELLED_TEXT, CallError, Client, Stream
@@ -44,6 +44,7 @@ class Watcher:
         self._creating: deque[Watch] = deque()
         self._by_id: dict[int, Watch] = {}
         self._watches: list[Watch] = []
+        self._denied: set[Watch] = set()
 
     def add(self, request: rpc_pb2.WatchCreateRequest) -> Watch:
         """Begin a watch."""
@@ -72,7 +73,7 @@ class Watcher:
             message = stream.messages.popleft()
             stream.grant()
             response = rpc_pb2.WatchResponse.FromString(message)
-            if response.canceled and self._client.log_in_again(response.cancel_reason):
+            if response.canceled and self._log_in_again(response.cancel_reason):
                 stream.cancel()
                 break
             self._take(response)
@@ -84,6 +85,13 @@ class Watcher:
             self._client.pause()
             if any(not watch.cancelled for watch in self._watches):
                 self._open()
+
+    def _log_in_again(self, reason: str) -> bool:
+        """Return whether a watch that was refused is to be tried again, with the fresh token that this gets."""
+        if reason.endswith(PermissionDeniedError.message) and self._creating and self._creating[0] not in self._denied:
+            self._denied.add(self._creating[0])
+            reason = InvalidAuthTokenError.message  # etcd 3.5.1 does not tell the two apart
+        return self._client.log_in_again(reason)
 
     def close(self) -> None:
         """End all watches."""
@@ -114,6 +122,7 @@ class Watcher:
                 self._cancel(watch, response)
                 return
             self._by_id[response.watch_id] = watch
+            self._denied.discard(watch)
             if not watch.next_revision:
                 watch.next_revision = response.header.revision + 1
             return

@@ -226,6 +226,22 @@ def test_a_lock_outlives_its_ttl_while_it_is_held(server: Server) -> None:
     assert (outcome.code, outcome.stderr) == (0, b"")
 
 
+@pytest.mark.parametrize("how", ["revoked", "deleted"])
+def test_stop_on_loss_ends_the_program(server: Server, how: str) -> None:
+    script = 'echo "$ETCD_LOCK_KEY"; exec sleep 30'
+    running = server.run("kvctl", "lock", "beat", "--stop-on-loss", "--", "sh", "-c", script)
+    (key,) = running.lines(1)
+    assert server.kvctl(["del", key] if how == "deleted" else ["lease", "revoke", key.partition("/")[2]]).code == 0
+    outcome = running.end()
+    assert (outcome.code, outcome.stderr) == (1, b"Error: the lock was lost, so sh was stopped\n")
+
+
+@pytest.mark.parametrize("words", [["kept", "--stop-on-loss"], ["short", "--ttl=1"], [""]])
+def test_lock_runs_its_program_to_the_end(server: Server, words: list[str]) -> None:
+    outcome = server.kvctl(["lock", *words, "--", "sh", "-c", 'echo "${ETCD_LOCK_KEY%/*}"'])
+    assert (outcome.code, outcome.stdout.decode(), outcome.stderr) == (0, f"{words[0]}\n", b"")
+
+
 # elections
 
 

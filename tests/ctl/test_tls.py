@@ -22,6 +22,7 @@ def test_commands_work_over_tls(server: Server) -> None:
     assert server.kvctl(["put", "k", "v" * 100_000, *INSECURE]).stdout == b"OK\n"
     assert server.kvctl(["get", "k", "--print-value-only", *INSECURE]).stdout == b"v" * 100_000 + b"\n"
     assert server.kvctl(["endpoint", "health", *INSECURE]).code == 0
+    assert server.kvctl(["lock", "job", *INSECURE, "--", "echo", "mine"]).stdout == b"mine\n"
 
 
 def test_watch_works_over_tls(server: Server) -> None:

@@ -1,6 +1,9 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
 
@@ -15,12 +18,14 @@ from recipes import (
     Get,
     Lease,
     LeaseNotFoundError,
+    Lock,
     ModRevision,
     Put,
     Txn,
     UnavailableError,
     Value,
     Version,
+    sync,
 )
 from recipes.client.rpc import UnaryCall
 from recipes.testing import EmbeddedNode, compact
@@ -277,3 +282,33 @@ async def test_thousands_of_writes_in_a_row_keep_their_connection(kv: Client) ->
     item = await kv.get("counted")
     assert item is not None
     assert (item.text, item.version) == ("2499", 2500)
+
+
+@dataclass
+class Order:
+    id: int
+    items: list[str]
+
+
+async def test_models_are_stored_as_json(kv: Client) -> None:
+    order = Order(7, ["tea"])
+    await kv.put("a", order)
+    assert await kv.txn(when=[Value("a") == order, Value("a") != [1]], then=[Put("b", {"id": 7, "items": ["tea"]})])
+    assert [item.json(Order) for item in await kv.range("", prefix=True)] == [order, order]
+
+
+async def test_durations_may_be_timedeltas(endpoint: str, namespace: str) -> None:
+    minute = timedelta(minutes=1)
+    async with Client(endpoint, namespace=namespace, timeout=minute, dial_timeout=minute) as kv:
+        assert await kv.keep_lease_alive(await kv.grant_lease(minute, timeout=minute), timeout=minute) == 60
+        with pytest.raises(ValueError, match="whole seconds"):
+            await kv.grant_lease(timedelta(seconds=2.5))
+        async with kv.watch("k") as events:
+            with pytest.raises(TimeoutError):
+                await events.next(timedelta(milliseconds=1))
+
+
+async def test_pickling_says_what_to_do_instead(kv: Client, endpoint: str) -> None:
+    for thing in (kv, Lock(kv, "job"), sync.Client(endpoint)):
+        with pytest.raises(TypeError, match="make one in each process"):
+            pickle.dumps(thing)

@@ -1,0 +1,205 @@
+"""Users are enabled and changed under running programs, on kvserver and on genuine etcd: nothing is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+from kvserver.proto.rpc_pb2 import WatchCreateRequest
+from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
+from recipes.client.clock import now
+from recipes.ctl import transport
+from recipes.ctl.following import next_events
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+SECONDS = 60
+
+
+@pytest.fixture(scope="module", params=["kvserver-simple", "kvserver-signed", "etcd-simple", "etcd-signed"])
+def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    program, tokens = request.param.split("-")
+    args = ["--bcrypt-cost=4"]
+    if tokens == "signed":
+        secret = tmp_path_factory.mktemp("tokens") / "secret"
+        secret.write_text(os.urandom(32).hex())
+        args.append(f"--auth-token=jwt,priv-key={secret},sign-method=HS256,ttl=10m")
+    with NodeProcess(args=args) if program == "kvserver" else GenuineEtcd(args=args, release=newest()) as server:
+        yield server.endpoint
+
+
+@pytest_asyncio.fixture
+async def root(address: str) -> AsyncIterator[Client]:
+    """Root, on a server that knows the user app too, and has not enabled users yet."""
+    async with Client(address, user="root", password="r", timeout=SECONDS) as client:
+        auth = client.auth
+        for name in ("root", "app"):
+            await auth.add_role(name)
+            await auth.add_user(name, name[0])
+            await auth.grant_role(name, name)
+        await auth.grant_permission("app", "readwrite", "app/", prefix=True)
+        yield client
+        await auth.disable()
+        for name in await auth.users():
+            await auth.delete_user(name)
+        for name in await auth.roles():
+            await auth.delete_role(name)
+        await client.delete("", prefix=True)
+
+
+@pytest_asyncio.fixture
+async def app(address: str) -> AsyncIterator[Client]:
+    async with Client(address, user="app", password="a", namespace="app/", timeout=SECONDS) as client:
+        yield client
+
+
+async def changes(root: Client) -> AsyncIterator[str]:
+    auth = root.auth
+    yield "no users"
+    await auth.enable()
+    yield "users enabled"
+    for number in range(10):
+        await auth.add_role(f"team{number}")
+        await auth.grant_role("app", f"team{number}")
+    yield "roles added"
+    await auth.add_user("other", "old")
+    await auth.change_password("other", "new")
+    yield "another user's password changed"
+    await auth.change_password("app", "a")
+    yield "own password set anew"
+    await auth.disable()
+    await auth.enable()
+    yield "all tokens replaced"
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(SECONDS):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+
+
+async def renewed(session: Session) -> None:
+    asked_at, clock = now(), session._clock
+    assert clock is not None
+    session.probe()
+    await until(lambda: clock.acknowledged_at >= asked_at)
+
+
+async def test_a_running_program_loses_nothing(root: Client, app: Client) -> None:
+    queue, handled, fires, made = Queue(app, "mail"), [], [], []
+
+    async def handle(job: Job) -> None:
+        handled.append(job.text)
+
+    async def follow_timetable() -> None:
+        async for fire in Cron(app, "report", 1, ttl=SECONDS):
+            fires.append(fire)
+
+    async with (
+        Lock(app, "job", ttl=SECONDS) as held,
+        app.watch("news") as news,
+        Cache(app) as view,
+        asyncio.TaskGroup() as tasks,
+    ):
+        worker = tasks.create_task(queue.run(handle))
+        timetable = tasks.create_task(follow_timetable())
+        waiter = Lock(app, "job", ttl=SECONDS)
+        waiting = tasks.create_task(waiter.acquire())
+        await until(lambda: fires)
+        async for change in changes(root):
+            made.append(change)
+            async with app.watch("news") as late:  # on the stream that was opened before the change
+                await renewed(held.session)
+                await app.put("news", change)
+                assert (await late.next(SECONDS)).text == (await news.next(SECONDS)).text == change
+            await queue.put(change)
+            await until(lambda: len(handled) >= len(made))
+            await view.wait_for(lambda seen: "news" in seen and seen["news"].text == made[-1], timeout=SECONDS)
+            assert await app.txn(when=[held.guard()])
+            assert not waiting.done()
+        fires.clear()
+        await until(lambda: fires)
+        assert handled == made
+        for task in (worker, timetable, waiting):
+            assert task.cancel()
+
+
+async def test_calls_that_are_streams_log_in_again(root: Client, app: Client, tmp_path: Path) -> None:
+    lease = await app.grant_lease(SECONDS)
+    await app.put("k", "v", lease=lease)
+    async for _ in changes(root):
+        assert await app.keep_lease_alive(lease) == SECONDS
+        assert await root.maintenance.save_snapshot(tmp_path / "backup")
+
+
+async def test_a_password_that_is_no_longer_right_is_told(root: Client, app: Client) -> None:
+    await root.auth.enable()
+    await app.put("k", "v")
+    await root.auth.change_password("app", "another")
+    with pytest.raises(ClientError, match="authentication failed"):
+        await app.watch("k").next(SECONDS)
+    with pytest.raises(ClientError, match="authentication failed"):
+        await app.get("k")
+
+
+async def test_a_lease_that_may_not_be_renewed_costs_no_other(root: Client, app: Client) -> None:
+    await root.auth.enable()
+    async with Session(app, ttl=600) as refused, Session(app, ttl=600) as other:
+        await root.put("not-for-app", "", lease=refused)
+        refused.probe()
+        await renewed(other)
+        await root.delete("not-for-app")
+
+
+async def test_commands_that_wait_go_on(address: str, root: Client) -> None:
+    async with AsyncExitStack() as stack, asyncio.timeout(SECONDS):
+
+        async def start(*words: str) -> asyncio.StreamReader:
+            command = [sys.executable, "-m", "recipes.ctl", f"--endpoints={address}", "--user=app:a", *words]
+            process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+            stack.push_async_callback(process.communicate)
+            stack.callback(process.kill)
+            assert process.stdout is not None
+            return process.stdout
+
+        await root.put("app/beat/first", "")
+        async with root.watch("app/beat/", prefix=True) as arrivals:
+            listener, waiter = await start("elect", "app/beat", "--listen"), await start("lock", "app/beat")
+            key = (await arrivals.next()).item.raw_key
+        async for change in changes(root):
+            await root.put("app/beat/first", change)
+            await listener.readuntil(change.encode())
+        await root.delete("app/beat/first")
+        await waiter.readuntil(key)
+        await listener.readuntil(key)
+
+
+async def test_old_etcd_has_other_words_for_a_stale_token(tmp_path: Path) -> None:
+    with GenuineEtcd(args=["--bcrypt-cost=4"]) as server:
+        async with Client(server.endpoint, user="root", password="r", timeout=SECONDS) as root:
+            await root.auth.add_user("root", "r")
+            await root.auth.grant_role("root", "root")
+            await root.auth.enable()
+            assert await root.maintenance.save_snapshot(tmp_path / "backup")
+            written = await root.put("k", "v")
+        stale = transport.Client(
+            [server.endpoint],
+            tls=None,
+            credentials=transport.Credentials("root", "r"),
+            dial_timeout=SECONDS,
+            keepalive_seconds=SECONDS,
+            keepalive_timeout_seconds=SECONDS,
+            warn=pytest.fail,
+            token="forgotten.1",
+        )
+        with closing(stale):
+            assert next_events(stale, WatchCreateRequest(key=b"k", start_revision=written.revision))
