@@ -44,7 +44,7 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
         gate.acquire()
         gates.append(gate)
         # No bytecode runs between the two calls, so the thread keeps the interpreter's lock until it sleeps.
-        loop.call_soon_threadsafe(list, map(operator.call, (parked.release, gate.acquire)))
+        loop.call_soon_threadsafe(list, map(operator.methodcaller("__call__"), (parked.release, gate.acquire)))
         parked.acquire(timeout=PARK_SECONDS_MAX)
 
     def go_on() -> None:

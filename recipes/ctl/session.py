@@ -75,9 +75,14 @@ def holding(invocation: Invocation, value: bytes, ttl: int, body: Callable[[Clai
             session = Session(client, ttl=max(ttl, TTL_SECONDS_MIN), tied_to_loop=True)
             session.lost.add_callback(over.set)
             claiming = asyncio.create_task(_claim(session, invocation.args[0], value, over))
+
+            def interrupt() -> None:
+                claiming.cancel()
+                over.set()
+
             if threading.current_thread() is threading.main_thread():
                 for number in (signal.SIGINT, signal.SIGTERM):
-                    asyncio.get_running_loop().add_signal_handler(number, lambda: claiming.cancel() or over.set())
+                    asyncio.get_running_loop().add_signal_handler(number, interrupt)
             try:
                 await body(await claiming)
             finally:
