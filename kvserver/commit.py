@@ -1,4 +1,4 @@
-"""Which commit this program was made from. ``setup.py`` runs this file too, so it imports nothing of the package."""
+"""Which commit this program was made from. The build runs this file too, so it imports nothing of the package."""
 
 from __future__ import annotations
 

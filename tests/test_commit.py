@@ -26,14 +26,21 @@ def told(root: Path) -> str:
 
 def test_a_build_keeps_its_commit_and_a_checkout_tells_its_state(tmp_path: Path) -> None:
     (tmp_path / "kvserver").mkdir()
-    for name in ("setup.py", "kvserver/__init__.py", "kvserver/commit.py"):
+    for name in (
+        "pyproject.toml",
+        "README.md",
+        "LICENSE",
+        "kvserver/_build.py",
+        "kvserver/__init__.py",
+        "kvserver/commit.py",
+    ):
         shutil.copy(ROOT / name, tmp_path / name)
     assert told(tmp_path) == ""
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
     for words in ("init", "add .", "commit -m first"):
         run(tmp_path, *git, *words.split())
     first = run(tmp_path, *git, "rev-parse", "--short", "HEAD")
-    run(tmp_path, sys.executable, "setup.py", "build_py", "--build-lib=built")
+    run(tmp_path, sys.executable, "-c", "import setuptools; setuptools.setup()", "build_py", "--build-lib=built")
     (tmp_path / "kvserver/__init__.py").write_text("")
     assert (told(tmp_path / "built"), told(tmp_path)) == (first, f"{first}-dirty")
     (tmp_path / "built/kvserver" / commit.STAMP).unlink()

@@ -1,9 +1,8 @@
-"""Writes the commit into what is built, for ``kvserver --version``. All else is in ``pyproject.toml``."""
+"""Build steps that write the commit into the package, for ``kvserver --version``. Only setuptools loads this file."""
 
 from pathlib import Path
 from runpy import run_path
 
-from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
@@ -25,6 +24,3 @@ class StampedSources(sdist):
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         super().make_release_tree(base_dir, files)
         stamp(base_dir)
-
-
-setup(cmdclass={"build_py": StampedBuild, "sdist": StampedSources})
