@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import platform
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -55,6 +55,17 @@ class Histogram:
         """Count one observation."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
+
+    def take(self, values: list[float]) -> None:
+        """Count many observations, at a fraction of the cost of each by itself; empties the list."""
+        values.sort()
+        counted = 0
+        for number, bound in enumerate((*self.bounds, float("inf"))):
+            up_to = bisect_right(values, bound)
+            self.counts[number] += up_to - counted
+            counted = up_to
+        self.total += sum(values)
+        values.clear()
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return the cumulated counts by upper bound."""

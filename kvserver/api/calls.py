@@ -16,7 +16,6 @@ whose deadline has passed: the client resets the stream then.
 from __future__ import annotations
 
 import logging
-from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import MethodType
@@ -27,7 +26,7 @@ from google.protobuf.message import DecodeError
 from kvserver import errors
 from kvserver.errors import Code, KvError
 from kvserver.node.core.transport import Done, Result
-from kvserver.node.request_times import RequestTimes, SlowRequest
+from kvserver.node.request_times import RECENT_MAX, RequestTimes, SlowRequest
 from kvserver.node.users import Caller, Users, asking
 from kvserver.proto.health_pb2 import HealthCheckRequest
 from kvserver.proto.rpc_pb2 import RangeRequest, StatusRequest
@@ -129,21 +128,23 @@ def answering(times: RequestTimes, name: str) -> Answer:
 
 def _answering(times: RequestTimes, name: str) -> Answer:
     durations, now = times.of(name), times.now
+    recent = durations.recent
 
     def answer(call: Call, result: Result) -> None:
-        """Hot: one call an answer, so ``Histogram.observe`` is written out."""
+        """Hot: one call an answer."""
         conn, stream_id, request, size, started = call
-        histogram = durations.succeeded
+        seconds = now() - started
         if isinstance(result, bytes):
             conn.respond(stream_id, result)
+            recent.append(seconds)
+            if len(recent) >= RECENT_MAX:
+                durations.succeeded.take(recent)
         elif isinstance(result, list):
             conn.respond_in_parts(stream_id, result)
+            durations.succeeded.observe(seconds)
         else:
             conn.fail(stream_id, result.code, result.message)
-            histogram = durations.failed
-        seconds = now() - started
-        histogram.counts[bisect_left(histogram.bounds, seconds)] += 1
-        histogram.total += seconds
+            durations.failed.observe(seconds)
         if seconds > times.slow_seconds:
             times.on_slow(SlowRequest(name, request, size, conn.peer, result, started, seconds))
 

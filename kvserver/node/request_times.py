@@ -12,6 +12,9 @@ from typing import NamedTuple
 from kvserver.metrics import APPLY_SECONDS, Histogram, Value
 from kvserver.node.core.transport import Result
 
+RECENT_MAX = 512
+"""Durations that are sorted into their histogram together."""
+
 _NAMED_ALIKE = ("Range", "Put", "DeleteRange", "Txn", "ReadonlyTxn", "LeaseGrant", "LeaseRevoke", "Alarm")
 
 
@@ -38,13 +41,14 @@ class SlowRequest(NamedTuple):
 
 
 class Durations:
-    """The durations of one kind of work, by outcome."""
+    """The durations of one kind of work, by outcome. Hot paths add to ``recent``, which ``succeeded`` takes later."""
 
-    __slots__ = ("failed", "succeeded")
+    __slots__ = ("failed", "recent", "succeeded")
 
     def __init__(self, succeeded: Histogram, failed: Histogram) -> None:
         self.succeeded = succeeded
         self.failed = failed
+        self.recent: list[float] = []
 
 
 class RequestTimes:
@@ -75,6 +79,8 @@ class RequestTimes:
 
     def samples(self) -> Mapping[str, Value]:
         """Return the metrics; a source for ``metrics.Metrics``."""
+        for durations in (self.ranges, *self._by_method.values()):
+            durations.succeeded.take(durations.recent)
         for histogram in (self.ranges.succeeded, self.of("Range").succeeded):
             histogram.counts[0] += self.quick_gets
         self.quick_gets = 0

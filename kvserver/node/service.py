@@ -32,7 +32,7 @@ from kvserver.node.core.membership import Member, addition, member_id_of, promot
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.leases import Leases
-from kvserver.node.request_times import RequestTimes
+from kvserver.node.request_times import RECENT_MAX, RequestTimes
 from kvserver.node.users import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
 from kvserver.proto.rpc_pb2 import (
     NOSPACE,
@@ -232,7 +232,10 @@ class NodeService:
         except KvError as error:
             self._range_ended(started, done, error)
             return
-        times.ranges.succeeded.observe(now() - started)
+        recent = times.ranges.recent
+        recent.append(now() - started)
+        if len(recent) >= RECENT_MAX:
+            times.ranges.succeeded.take(recent)
         done(answer)
 
     def _range_ended(self, started: float, done: Done, result: Result) -> None:

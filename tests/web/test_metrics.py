@@ -135,3 +135,12 @@ async def test_what_the_client_port_counts() -> None:
         assert (await client.request("GET", "/metrics")).headers["content-type"].startswith("text/plain; version=0.0.4")
         await client.close()
         await connection.close()
+
+
+def test_observations_count_alike_together_and_one_by_one() -> None:
+    values = [8.0, 0.5, 0.0, 2.0, 0.75, 0.5]
+    together, singly = Histogram((0.5, 2.0, 4.0)), Histogram((0.5, 2.0, 4.0))
+    for value in values:
+        singly.observe(value)
+    together.take(values)
+    assert (together.counts, together.total, values) == (singly.counts, singly.total, [])
