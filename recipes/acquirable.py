@@ -293,17 +293,16 @@ class Acquirable(Generic[H]):
 
     async def __aenter__(self) -> H:
         held = await self.acquire(timeout=self._timeout)
-        holding = next(holding for holding in self._holdings if holding.held is held)
+        holding = self._holdings[-1]
+        if holding.held is not held:  # entered again
+            holding = next(holding for holding in self._holdings if holding.held is held)
         self._bodies.append((holding, Body(held) if self._on_lost == "cancel" else None))
         return held
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        who = current_caller()
-        # The body's own, if possible: a generator may be entered by one task and left by another.
-        own = (place for place in reversed(range(len(self._bodies))) if self._bodies[place][0].caller is who)
-        holding, body = self._bodies.pop(next(own, -1))
+        holding, body = self._bodies.pop(0 if len(self._bodies) == 1 else self._body_of(current_caller()))
         unreleased = holding in self._holdings
         try:
             if body is not None:
@@ -317,6 +316,10 @@ class Acquirable(Generic[H]):
                     raise SessionLostError(
                         f"{self._what} is no longer held: somebody deleted its key {to_text(place.key)!r}"
                     )
+
+    def _body_of(self, who: object) -> int:
+        """Return the index of the caller's body, else the last: one task may enter a generator and another leave it."""
+        return next((index for index in reversed(range(len(self._bodies))) if self._bodies[index][0].caller is who), -1)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, {'held' if self._holdings else 'not held'})"

@@ -20,7 +20,7 @@ from recipes.client.types import KeyValue
 from recipes.session import Session
 
 PERMITS_MAX = 10_000
-"""The most permits of one semaphore: whoever waits reads so many keys when it looks whether its turn has come."""
+"""The most permits of one semaphore: a waiter that has slept far behind reads so many keys to find its place."""
 
 
 class HeldPermit(Held):

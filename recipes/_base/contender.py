@@ -26,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -121,12 +121,12 @@ class Contender(LeasedKey):
         self._wake_error: ClientError | None = None
         self.owns_session = False
 
-    async def _write(self, step: Coroutine[Any, Any, T]) -> T:
-        """Return the result of a step that writes. If the caller is cancelled it goes on, and leaving waits for it."""
+    def _write(self, step: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Return a step that writes, to be awaited. If the caller is cancelled it goes on, and leaving waits for it."""
         if self.owns_session:
-            return await step
+            return step
         self._writing = task = asyncio.get_running_loop().create_task(step)
-        return await asyncio.shield(task)
+        return asyncio.shield(task)
 
     # entering
 
@@ -174,12 +174,17 @@ class Contender(LeasedKey):
         for term in turn.terms:
             request.compare.append(term.encode(namespace))
         self._add_first_look(request.success.add, counts)
-        self._with_put(request).failure.add().request_range.key = self._full_key
+        self._with_put(request)
         while True:
             self._session.check()
             try:
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
-                if result.succeeded or result.responses[0].response_range.kvs:
+                if result.succeeded:
+                    break
+                if not request.failure:  # rare, so only now is it asked why
+                    request.failure.add().request_range.key = self._full_key
+                    continue
+                if result.responses[0].response_range.kvs:
                     break
                 # Only the terms are left as the reason.
                 await turn.settle(self._client, attempts.timeout)

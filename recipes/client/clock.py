@@ -84,6 +84,8 @@ class LeaseClock:
 
     def state(self, now: float) -> SessionState:
         """Return the state at ``now``, which must not go back; LOST sticks."""
+        if now < self.acknowledged_at + self.ttl / 2 and self._reason is None:  # hot, and changes nothing
+            return SessionState.CONNECTED
         with self._lock:
             return self._state(now)
 
