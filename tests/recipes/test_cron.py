@@ -572,3 +572,18 @@ async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
     await machines.show("ended")
     assert not losses
     assert machines.begun.empty()
+
+
+@pytest.mark.asyncio
+async def test_a_run_that_begins_between_looking_and_taking_is_not_overlapped(
+    kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = BegunRuns.begin
+
+    async def overtaken(*args: Any) -> object:
+        await kv.put("fires.claims/report/2025-12-31T03:00:00Z", "another process")
+        return await begin(*args)
+
+    monkeypatch.setattr(BegunRuns, "begin", overtaken)
+    machines.start()
+    await machines.show("skipped")
