@@ -126,6 +126,7 @@ class Contender(LeasedKey):
         if self.owns_session:
             return step
         self._writing = task = asyncio.get_running_loop().create_task(step)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # seen; a cancellation takes precedence
         return asyncio.shield(task)
 
     # entering

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import subprocess
 
 import pytest
@@ -471,3 +472,18 @@ async def test_acquire_as_with_the_locks_of_threading(kv: Client) -> None:
 async def test_swapped_arguments_are_told(kv: Client) -> None:
     with pytest.raises(TypeError, match="give the client first, then the name: Lock"):
         Lock(NAME, kv)  # type: ignore[arg-type]
+
+
+async def test_a_cancelled_attempt_that_then_fails_leaves_no_error_unread(kv: Client) -> None:
+    unread: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unread.append(context))
+    async with Session(kv, ttl=60) as session:
+        await kv.revoke_lease(session)
+        place = contender.Contender(kv, NAME, session, "")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await place.enter()
+        await asyncio.wait({place._writing})
+    del place
+    gc.collect()
+    assert unread == []
