@@ -360,7 +360,7 @@ class Channel:
             connection = self._connection
             if connection is not None and not connection.closed:
                 return connection
-            if self._connecting is None:
+            if self._connecting is None or self._connecting.done():  # it may have been cancelled before it began
                 self._connecting = asyncio.ensure_future(self._connect())
                 self._connecting.add_done_callback(_mark_retrieved)
             task = self._connecting
@@ -462,7 +462,7 @@ class Channel:
 
     async def _renew_token(self, connection: GrpcConnection) -> None:
         """Get a fresh token; callers that come meanwhile share it."""
-        if self._authenticating is None:
+        if self._authenticating is None or self._authenticating.done():
             self._authenticating = asyncio.ensure_future(self._authenticate_again(connection))
             self._authenticating.add_done_callback(_mark_retrieved)
         await asyncio.shield(self._authenticating)

@@ -140,7 +140,7 @@ class KeepaliveHub:
     def _add(self, keeper: LeaseKeeper) -> None:
         self._keepers[keeper.lease_id] = keeper
         keeper.due_at = keeper.clock.acknowledged_at + self._interval(keeper)
-        if self._task is None:
+        if self._task is None or self._task.done():
             self._task = self._loop.create_task(self._run(), name="recipes-keepalive")
         self._tick(keeper)
 

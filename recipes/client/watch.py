@@ -246,7 +246,7 @@ class WatchHub:
     def _attach(self, subscription: Subscription) -> None:
         if self._stream is not None:
             self._send_create(self._stream, subscription)
-        elif self._task is None:
+        elif self._task is None or self._task.done():  # it may have been cancelled before it began
             self._task = asyncio.get_running_loop().create_task(self._run(), name="recipes-watch")
 
     def _send_create(self, stream: ClientStream, subscription: Subscription) -> None:

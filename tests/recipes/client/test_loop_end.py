@@ -9,10 +9,13 @@ import sys
 from collections.abc import AsyncIterator
 
 from recipes import Client, Lock
+from tests.support.processes import NodeProcess
 
 SCRIPT = """
 import asyncio, sys
 from recipes import *
+
+tasks = []
 
 async def follow_at_the_end(kv):
     try:
@@ -26,10 +29,10 @@ async def hold(kv):
         await asyncio.Event().wait()
 
 async def main(steps):
-    kv = Client(sys.argv[1], namespace=f"{sys.argv[2]}{steps}/", timeout=60)
+    kv = Client(sys.argv[1], namespace=f"{steps}/", timeout=60)
     view = await Registry(kv).discover("shop").open()
     await Queue(kv, "mail").put("hello")
-    tasks = [asyncio.create_task(work) for work in (
+    tasks[:] = [asyncio.create_task(work) for work in (
         follow_at_the_end(kv), hold(kv), hold(kv), Partitioner(kv, "users", 16, ttl=60).open(),
         Registry(kv).register("shop", "a:1", ttl=60).open(), Queue(kv, "mail").run(lambda job: kv.get("k")),
     )]
@@ -42,9 +45,10 @@ raise SystemExit("the input file is missing")
 """
 
 
-def test_a_programs_own_error_is_all_that_is_said(endpoint: str, namespace: str) -> None:
-    command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, endpoint, namespace]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+def test_a_programs_own_error_is_all_that_is_said() -> None:
+    with NodeProcess() as node:  # of its own: the script leaves leases behind
+        command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ended.stderr == "the input file is missing\n"
 
 
@@ -77,5 +81,20 @@ def test_a_client_that_is_collected_ends_no_task_of_the_next(endpoint: str, name
         await asyncio.sleep(0)
         gc.collect()
         await use()
+
+    asyncio.run(main())
+
+
+def test_cleanup_can_use_a_client_whose_tasks_were_cancelled_before_they_began(endpoint: str, namespace: str) -> None:
+    async def main() -> None:
+        async with Client(endpoint, namespace=namespace, timeout=60) as kv, asyncio.timeout(60):
+            begun = {asyncio.create_task(kv.get("k")), asyncio.create_task(kv.watch("k").started())}
+            await asyncio.sleep(0)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            await asyncio.wait(begun)
+            async with kv.watch("k") as events:
+                await kv.put("k", "v")
+                assert (await events.next()).text == "v"
 
     asyncio.run(main())
