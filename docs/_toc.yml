@@ -1,10 +1,9 @@
 # The order of the pages. It stands here and not in the pages, which a git host shows as well.
 root: index
 subtrees:
-  - caption: Begin
+  - caption: Guides
     entries:
       - file: getting-started
-      - file: which-tool
       - file: tutorials/index
         subtrees:
           - entries:
@@ -14,8 +13,6 @@ subtrees:
               - file: tutorials/hot-configuration
               - file: tutorials/publish-subscribe
       - file: examples
-  - caption: Use it
-    entries:
       - file: how-to/index
         subtrees:
           - entries:
@@ -29,34 +26,29 @@ subtrees:
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
               - file: how-to/answer-dns-questions
-              - file: how-to/move-to-an-etcd-cluster
-              - file: how-to/move-from-an-etcd-cluster
       - file: kvctl
       - file: console
-  - caption: Run it
+  - caption: Operations
     entries:
+      - file: troubleshooting
+      - file: sizing
       - file: how-to/deploy-a-cluster
       - file: how-to/secure-a-cluster
       - file: how-to/give-programs-users
       - file: how-to/back-up-and-restore
-      - file: how-to/run-on-kubernetes
-      - file: how-to/change-the-members
-      - file: how-to/upgrade-a-cluster
       - file: how-to/monitor-a-cluster
-      - file: operations
-      - file: versions
-  - caption: Understand it
+      - file: how-to/upgrade-a-cluster
+      - file: how-to/change-the-members
+      - file: how-to/run-on-kubernetes
+      - file: how-to/move-to-an-etcd-cluster
+      - file: how-to/move-from-an-etcd-cluster
+  - caption: Concepts
     entries:
-      - file: explanation/index
-        subtrees:
-          - entries:
-              - file: explanation/sessions-and-fencing
-              - file: explanation/comparison
-              - file: explanation/speed
-      - file: architecture
-      - file: contributing
-      - file: simulation
-  - caption: Look it up
+      - file: which-tool
+      - file: explanation/guarantees
+      - file: explanation/sessions-and-fencing
+      - file: explanation/speed
+  - caption: Reference
     entries:
       - file: reference/index
         subtrees:
@@ -66,3 +58,12 @@ subtrees:
               - file: reference/sync
               - file: reference/testing
               - file: reference/server
+              - file: reference/flags
+              - file: reference/kvctl
+              - file: reference/limits
+      - file: versions
+  - caption: Development
+    entries:
+      - file: architecture
+      - file: contributing
+      - file: simulation

@@ -10,7 +10,6 @@ import sys
 import tomllib
 from pathlib import Path
 
-import pytest
 import yaml
 
 from kvserver.config import Config
@@ -107,16 +106,11 @@ def test_the_systemd_unit_runs_the_program_that_printed_it(tmp_path: Path) -> No
         assert "kvserver.service" not in done.stderr
 
 
-@pytest.mark.parametrize("name", ["deploy-a-cluster", "secure-a-cluster"])
-def test_the_environment_files_of_the_page_found_one_cluster(name: str) -> None:
-    page = (ROOT / "docs" / "how-to" / f"{name}.md").read_text()
-    [environment] = re.findall(r"```ini\n(ETCD_NAME=.*?)```", page, re.DOTALL)
+def test_the_environment_files_of_the_page_found_one_cluster() -> None:
+    page = (ROOT / "docs/how-to/deploy-a-cluster.md").read_text()
+    [environment] = re.findall(r"<<END\n(.*?)END", page, re.DOTALL)
     members = []
     for number in (1, 2, 3):
-        own = environment.replace("ETCD_NAME=node1", f"ETCD_NAME=node{number}")
-        lines = [
-            line if line.startswith("ETCD_INITIAL_CLUSTER=") else line.replace("10.0.0.1", f"10.0.0.{number}")
-            for line in own.splitlines()
-        ]
-        members.append(Config.load([], dict(line.split("=", 1) for line in lines)))
+        own = environment.replace("$NAME", f"node{number}").replace("$ADDRESS", f"10.0.0.{number}")
+        members.append(Config.load([], dict(line.split("=", 1) for line in own.splitlines())))
     check_cluster(members, size=3)

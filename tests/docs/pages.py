@@ -1,4 +1,4 @@
-"""What pages of the documentation take from other files: the code of programs, and pictures made from text.
+"""What pages of the documentation take from other files: programs, the reference, and pictures made from text.
 
 After a change of such a file ``make pages`` brings the pages up to date; tests say when that was forgotten. Pages hold
 the code itself, not a directive, so that a git host shows it too.
@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import io
+import pkgutil
 import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
+
+from tests.docs import api, tables
 
 ROOT = Path(__file__).resolve().parents[2]
 PICTURES = ROOT / "docs" / "pictures"
@@ -19,8 +23,16 @@ D2 = "oss.terrastruct.com/d2@v0.7.1"
 """Draws the diagrams; run with Go."""
 D2_FLAGS = ["--layout=elk", "--elk-nodeNodeBetweenLayers=30", "--elk-edgeNodeBetweenLayers=15", "--pad=10", "--scale=1"]
 DARK = "--dark-theme=200"
+CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
+GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
+"""A part of the reference: ``flags``, ``commands``, ``limits``, or ``api`` with dotted names."""
+
+
+def anchor(heading: str) -> str:
+    """Return the name that a git host gives a heading."""
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
 def pages() -> list[Path]:
@@ -28,9 +40,29 @@ def pages() -> list[Path]:
     return [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "_build" not in path.parts)]
 
 
+@cache
+def described() -> dict[str, str]:
+    """Return the link to each class and function of the reference, by the name that the code gives it."""
+    links = {}
+    for page in pages():
+        for _, _, names in GENERATED.findall(page.read_text()):
+            for value in map(pkgutil.resolve_name, api.expand(names.split())):
+                if callable(value):
+                    links[f"{value.__module__}.{value.__qualname__}"] = f"{page.name}#{anchor(value.__name__)}"
+    return links
+
+
+def _generate(match: re.Match[str]) -> str:
+    if match[2] == "api":
+        parts = [part for name in api.expand(match[3].split()) for part in api.describe(name, described())]
+    else:
+        parts = list(getattr(tables, match[2])())
+    return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])
+
+
 def with_code(text: str) -> str:
-    """Return a page's text with the present code of the files that it names."""
-    return TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text)
+    """Return a page's text with the present code of the files that it names, and the present reference."""
+    return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text))
 
 
 def digest(source: Path) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -12,19 +13,26 @@ import pytest
 from kvserver.certificates import parser as cert_parser
 from kvserver.config import Config
 from recipes.ctl.tree import build
-from tests.docs.pages import PICTURES, ROOT, digest, pages, with_code
+from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, pages, with_code
 
 LINK = re.compile(r"(?<!`)\]\(([^()\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relative_to(ROOT)))
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """Return the names that a git host gives a page's headings."""
     text = CODE.sub("", page.read_text())
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in HEADING.findall(text)}
+    return {*map(anchor, HEADING.findall(text)), *re.findall(r'<a id="(.*?)">', text)}
+
+
+def test_links_to_released_pages_keep_working() -> None:
+    """A heading that is renamed or moved leaves an ``<a id>`` behind."""
+    for line in Path(__file__).with_name("released_links.txt").read_text().splitlines():
+        page, *released = line.split()
+        assert not set(released) - anchors(ROOT / page), page
 
 
 @PAGES
@@ -33,31 +41,31 @@ def test_links_lead_somewhere(page: Path) -> None:
     for link in LINK.findall(CODE.sub("", page.read_text())):
         if link.startswith(("http://", "https://")):
             continue
-        name, _, anchor = link.partition("#")
+        name, _, place = link.partition("#")
         target = (page.parent / name).resolve() if name else page
-        if not target.exists() or (anchor and anchor not in anchors(target)):
+        if not target.exists() or (place and place not in anchors(target)):
             broken.append(link)
     assert not broken
 
 
 @PAGES
 def test_nothing_shows_only_in_the_built_pages(page: Path) -> None:
-    """A git host prints the directives of Sphinx as text; only the reference cannot do without."""
-    if page.parent.name != "reference":
-        assert not re.findall(r"^```\{.*|\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
+    """A git host prints the directives of Sphinx as text."""
+    assert not re.findall(r"^```\{.*|\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES
 def test_code_fits_beside_the_menu(page: Path) -> None:
     """A single word, such as a list of addresses, cannot be divided."""
-    lines = [line for _, code in CODE.findall(page.read_text()) for line in code.splitlines()]
+    lines = [line for _, code in CODE.findall(GENERATED.sub("", page.read_text())) for line in code.splitlines()]
     assert not [line for line in lines if len(line) > 100 and " " in line.strip()]
 
 
 @PAGES
 def test_code_from_files_is_up_to_date(page: Path) -> None:
     text = page.read_text()
-    assert with_code(text) == text, "make pages"
+    current = with_code(text) == text  # pytest would take minutes to show the difference
+    assert current, "make pages"
 
 
 @pytest.mark.parametrize(
@@ -89,10 +97,11 @@ def test_commands_exist(page: Path) -> None:
     for kind, block in CODE.findall(page.read_text()):
         if kind not in ("sh", "shell", "console"):
             continue
+        block = re.sub(r"'\n[^']*'", "SCRIPT", block)
         for line in block.replace("\\\n", " ").splitlines():
             if kind == "console" and not line.startswith("$ "):
                 continue
-            for part in re.split(r"\||&&|;|\$\(", line.removeprefix("$ ")):
+            for part in re.split(r" \| |&&|;|\$\(", line.removeprefix("$ ")):
                 words = shlex.split(part.replace(")", " "), comments=True)
                 while words and re.fullmatch(r"\w+=.*", words[0]):
                     del words[0]

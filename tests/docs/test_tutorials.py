@@ -6,7 +6,7 @@ A page is run on a node of its own, its blocks one after the other:
 - ``console``: lines that begin with ``$`` are run by a shell, the lines below them are what it prints. Numbers, ids and
   the width of columns may differ.
 
-Code that stands in a file (:mod:`tests.docs.pages`) has tests of its own. ``py`` and ``sh`` blocks are not run.
+Code that stands in a file (:mod:`tests.docs.pages`) has tests of its own. ``sh`` blocks: :mod:`tests.docs.guides`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,233 @@
+"""Every command of every guide is typed as printed, in a reader's order, and does what the page says.
+
+``make test`` takes the first two journeys, ``make test-guides`` all of them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.docs.guides.conftest import INSTALL
+from tests.docs.guides.failures import FAILURES, as_client
+from tests.docs.guides.reader import DOCS, Reader, blocks, sections
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
+
+NOT_RUN = {"deploy-a-cluster#with-containers", "run-on-kubernetes"}
+"""They need an image registry and Kubernetes; ``tests/test_deployment.py`` checks their files."""
+WITH_PYTHON = {"change-configuration-safely#let-the-command-line-check-first"}
+"""They need the page's program; ``tests/docs/test_tutorials.py`` runs both."""
+
+
+def test_no_commands_are_left_out() -> None:
+    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
+    printed = {name for page in guides for name in sections(page) if blocks(name)}
+    source = "".join(file.read_text() for file in Path(__file__).parent.glob("*.py"))
+    assert printed - set(re.findall(r'follow\("(.*?)"\)', source)) == {INSTALL, *NOT_RUN, *WITH_PYTHON}
+
+
+def secure_cluster(reader: Reader) -> None:
+    reader.follow("deploy-a-cluster#with-systemd")
+    reader.follow("secure-a-cluster#make-the-certificates")
+    reader.follow("secure-a-cluster#start-the-members")
+    assert reader.follow("secure-a-cluster#use-it").count("is healthy") == 3
+    reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
+
+
+def add_users(reader: Reader) -> None:
+    reader.follow("give-programs-users#make-a-role-and-a-user")
+    reader.follow("give-programs-users#ask-everybody-to-log-in")
+    assert "permission denied" in reader.follow("give-programs-users#log-in")
+
+
+def check_greeting(reader: Reader, *addresses: str) -> None:
+    for address in addresses or [reader.site[name].address for name in reader.members]:
+        assert reader.desk.until(f"ETCDCTL_ENDPOINTS={address}:2379 kvctl get greeting").endswith("greeting\nhello\n")
+
+
+def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
+    secure_cluster(reader)
+    reader.follow("back-up-and-restore#make-a-backup")
+    reader.follow("back-up-and-restore#every-few-hours-by-itself")
+    reader.site["node1"].until("ls /mnt/backups/*.db")
+    as_the_unit = "nsenter --mount --target $(systemctl show --property MainPID --value kvserver)"
+    assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
+
+    assert "etcd_server_has_leader 1" in reader.follow("monitor-a-cluster#with-tls")
+    (job,) = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
+    curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
+    for target in job["static_configs"][0]["targets"]:
+        reader.desk.run(f"cd monitoring; {curl} {job['scheme']}://{target}/metrics")
+
+    shown = "python3 -c " + shlex.quote("import ssl; print(ssl.get_server_certificate(('10.0.0.1', 2379)))")
+    before = reader.desk.run(shown)
+    reader.follow("secure-a-cluster#renew-certificates")
+    assert reader.desk.run(shown) != before
+
+    write = f"{as_client('shop')} kvctl put greeting spoiled"
+    reader.desk.run(write)
+    reader.follow("secure-a-cluster#revoke-certificates")
+    for name in reader.members:
+        machine = reader.site[name]
+        assert reader.desk.attempt(f"ETCDCTL_ENDPOINTS={machine.address}:2379 {write} --command-timeout=1s").returncode
+        machine.until("journalctl -u kvserver | grep 'was revoked'")
+    reader.desk.run(f"kvserver cert client certs shop; {write}")
+
+    reader.follow("back-up-and-restore#restore-it")
+    check_greeting(reader)
+
+
+def test_ten_failures_lead_to_their_sections(reader: Reader) -> None:
+    secure_cluster(reader)
+    for failure in FAILURES:
+        failure(reader)
+        reader.desk.until("kvctl endpoint health")
+    check_greeting(reader)
+
+
+@long
+def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
+    reader.follow("deploy-a-cluster#with-systemd")
+    reader.follow("deploy-a-cluster#start")
+    reader.desk.run("kvctl put greeting hello")
+    reader.follow("back-up-and-restore#make-a-backup")
+    reader.follow("secure-a-cluster#make-the-certificates")
+    reader.follow("secure-a-cluster#move-a-running-cluster-to-tls")
+    assert reader.desk.attempt("kvctl get greeting --command-timeout=1s").returncode
+    reader.follow("secure-a-cluster#use-it")
+    assert "http:" not in reader.desk.run("kvctl member list")
+    reader.type("# on every member\necho 'NEW = True' >> /path/to/checkout/kvserver/version.py")
+    reader.follow("upgrade-a-cluster#member-by-member")
+    reader.type("# on every member\n/opt/kvserver/bin/python -c 'from kvserver.version import NEW'")
+    reader.follow("upgrade-a-cluster#restart")
+    check_greeting(reader)
+
+
+@long
+def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
+    secure_cluster(reader)
+    add_users(reader)
+    reader.follow("change-the-members#replace-a-member")
+    check_greeting(reader)
+
+    def on_node4(block: str) -> None:
+        reader.type("# on node4\n" + block.partition("\n")[2])
+
+    on_node4(blocks(INSTALL)[1])
+    on_node4(blocks("deploy-a-cluster#with-systemd")[0])
+    reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
+    on_node4(blocks("secure-a-cluster#make-the-certificates")[1])
+    reader.follow("change-the-members#add-a-member-without-risk")
+    on_node4(blocks("change-the-members#replace-a-member")[-1])
+    reader.follow("change-the-members#promote-the-learner")
+    check_greeting(reader, "10.0.0.4")
+
+    reader.site["node3"].run("ip address add 10.0.0.9/24 dev eth0; ip route replace 10.0.0.0/24 dev eth0 src 10.0.0.9")
+    reader.follow("change-the-members#move-a-member-to-another-address")
+    check_greeting(reader, "10.0.0.9")
+
+
+@long
+@pytest.mark.parametrize("forced", [False, True])
+def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool) -> None:
+    secure_cluster(reader)
+    add_users(reader)
+    check_greeting(reader)
+    for name in ("node2", "node3"):
+        reader.site[name].run("systemctl stop kvserver; rm -r /var/lib/kvserver")
+    reader.desk.until("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl endpoint status | grep 'no leader'")
+    if forced:
+        reader.follow("back-up-and-restore#force-a-member-to-serve-alone")
+    reader.follow("back-up-and-restore#make-a-backup")
+    reader.follow("back-up-and-restore#restore-it")
+    check_greeting(reader)
+
+
+@long
+def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
+    desk = reader.desk
+    reader.follow("deploy-a-cluster#with-systemd")
+    reader.follow("deploy-a-cluster#start")
+    desk.run("kvctl put greeting hello")
+    check_greeting(reader)
+    reader.follow("move-to-an-etcd-cluster#take-everything-with-a-short-stop")
+    check_greeting(reader, "127.0.0.1")
+    desk.write("/etc/hosts", "127.0.0.1 localhost new\n10.0.0.1 old\n")
+    reader.follow("move-to-an-etcd-cluster#take-some-keys-without-a-stop")
+    desk.run("kvctl put config/colour blue; unset ETCDCTL_ENDPOINTS")
+    desk.until("kvctl get config/colour | grep blue")
+    reader.close_terminals()
+
+    desk.write("/etc/hosts", f"127.0.0.1 localhost\n{desk.address} old\n")
+    urls = f"--listen-client-urls=http://{desk.address}:2379 --advertise-client-urls=http://old:2379"
+    reader.type(f"etcd {urls} --listen-peer-urls=http://{desk.address}:2380 # keeps running")
+    desk.until("kvctl --endpoints old:2379 put greeting hello")
+    reader.follow("move-from-an-etcd-cluster#from-a-running-cluster")
+    check_greeting(reader, "127.0.0.1")
+    reader.close_terminals()
+    reader.follow("move-from-an-etcd-cluster#from-the-directory-of-a-stopped-etcd")
+    check_greeting(reader, "127.0.0.1")
+
+
+@pytest.fixture
+def developer(reader: Reader) -> Reader:
+    """A reader with an active environment and a server, as after "Getting started"."""
+    reader.desk.run(". /opt/kvserver/bin/activate; systemd-run --working-directory=/root /opt/kvserver/bin/kvserver")
+    reader.desk.until("kvctl endpoint health")
+    return reader
+
+
+@long
+def test_web_frameworks(developer: Reader) -> None:
+    desk = developer.desk
+    developer.save_program("use-with-fastapi", "service.py")
+    developer.follow("use-with-fastapi")
+    desk.until("kvctl services greeter | grep :8001")
+    assert "hello, ada" in developer.follow("use-with-fastapi#try-it")
+    desk.until("curl 127.0.0.1:8001/greet/ada | grep 'good evening, ada'")
+
+    developer.save_program("use-with-flask", "shop.py")
+    developer.follow("use-with-flask")
+    desk.until("curl 127.0.0.1:8000")
+    assert "99 left" in developer.follow("use-with-flask#try-it")
+    developer.close_terminals()
+
+    developer.save_program("use-with-gunicorn", "gunicorn.conf.py")
+    developer.follow("use-with-gunicorn")
+    desk.until("kvctl services shop | grep :8000")
+    assert "98 left" in developer.follow("use-with-flask#try-it")
+    developer.close_terminals()
+
+    developer.save_program("use-with-django", "site_in_one_file.py")
+    assert "up to date" in developer.follow("use-with-django")
+    desk.until("curl 127.0.0.1:8000 | grep welcome")
+
+
+@long
+def test_beat_ends_with_its_lock(developer: Reader) -> None:
+    desk = developer.desk
+    desk.run("export BROKER=memory://")
+    developer.save_program("use-with-celery", "tasks.py")
+    developer.follow("use-with-celery")
+    developer.follow("use-with-celery#one-scheduler-on-several-machines")
+    desk.until("grep concurrency terminals.log; ls celerybeat-schedule*")
+    desk.run("kvctl lease revoke $(kvctl lease list | tail -n 1)")
+    desk.until("if kill -0 -- -$(tail -n 1 terminals); then false; fi")
+
+
+@long
+def test_shell_scripts(developer: Reader) -> None:
+    desk = developer.desk
+    developer.follow("change-configuration-safely#go-back")
+    assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
+    desk.run("echo 'echo made >> backups' > backup; chmod +x backup")
+    for _ in range(3):
+        developer.follow("kvctl#once-a-day-on-one-of-several-machines")
+    assert desk.run("cat backups") == "made\n"

@@ -1,0 +1,82 @@
+"""``python -m tests.docs.sizing``: measure what a member needs, and write it into ``docs/sizing.md``.
+
+It reads memory, disk and processor time from Linux, so other work on the machine matters little.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import re
+import resource
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from recipes import Client, Put, Session
+from tests.docs.pages import ROOT
+from tests.docs.tables import table
+from tests.support.processes import NodeProcess
+
+PAGE = ROOT / "docs/sizing.md"
+CLIENTS = 1000
+LOAD_SECONDS = 10
+
+
+def processor_seconds(server: NodeProcess) -> float:
+    """Return the processor time that a server has used."""
+    fields = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def space(server: NodeProcess) -> list[str]:
+    """Return a server's peak of resident memory, and the size of its files."""
+    (peak_kib,) = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{server.pid}/status").read_text())
+    blocks = sum(file.stat().st_blocks for file in server.data_dir.rglob("*"))
+    return [f"{int(peak_kib) / 1024:,.0f} MiB", f"{blocks / 2048:,.0f} MiB"]
+
+
+async def with_keys(count: int) -> list[str]:
+    """Return the row for so many keys."""
+    with NodeProcess() as server:
+        async with Client(server.endpoint, timeout=120) as kv:
+            for first in range(0, count, 100):
+                await kv.txn(then=[Put(f"key/{first + n:028}", random.randbytes(256)) for n in range(100)])
+        used = space(server)
+        server.stop()
+        server.start()
+        return [f"{count:,} keys", *used, f"{processor_seconds(server):.1f} s for a restart"]
+
+
+async def with_clients() -> list[str]:
+    """Return the row for many clients, each with a session, a watch and a put a second."""
+
+    async def write(kv: Client, number: int) -> None:
+        for second in range(LOAD_SECONDS):
+            await asyncio.sleep(began + second + number / CLIENTS - time.monotonic())
+            await kv.put(f"key/{number}", random.randbytes(256))
+
+    with NodeProcess() as server:
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(Client(server.endpoint, timeout=120)) for _ in range(CLIENTS)]
+            for number, kv in enumerate(clients):
+                await stack.enter_async_context(Session(kv))
+                await stack.enter_async_context(kv.watch(f"key/{number}"))
+            began, before = time.monotonic(), processor_seconds(server)
+            await asyncio.gather(*map(write, clients, range(CLIENTS)))
+            share = (processor_seconds(server) - before) / LOAD_SECONDS
+            return [f"{CLIENTS:,} clients", *space(server), f"{share:.0%} of a core"]
+
+
+async def measure() -> str:
+    """Return the table."""
+    rows = [await with_keys(10_000), await with_keys(1_000_000), await with_clients()]
+    return table(["load", "peak memory", "disk", "processor"], rows)
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    figures = asyncio.run(measure())
+    print(figures)
+    PAGE.write_text(re.sub(r"(?s)(?<=<!-- measured sizes -->\n).*?(?=<!-- end -->)", figures + "\n", PAGE.read_text()))
