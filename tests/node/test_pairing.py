@@ -157,3 +157,24 @@ def test_a_power_loss_at_any_step_leaves_what_starts(wal: str, upgrade: bool) ->
         of_data, of_log = (Path(path).name for path in after.files if "/pair-" in path)
         assert of_data == of_log
     assert seen == {0, 1, 2}
+
+
+@pytest.mark.parametrize("wal", ["", "/disk"])
+def test_a_power_loss_at_any_step_of_an_initial_snapshot_leaves_what_starts_with_its_data(wal: str) -> None:
+    config = Config(data_dir="/data", wal_dir=wal, initial_snapshot="backup.db")
+    fs = SimFileSystem(record=True)
+    Member(fs, config, started=False)
+    for _, image in crash_points(fs.journal):
+        assert Member(SimFileSystem(image), config, started=False).engine.machine.store.get(b"orders")
+
+
+def test_snapshots_that_an_earlier_release_made_after_a_failed_first_start_need_their_log() -> None:
+    member = Member(SimFileSystem(), Config(data_dir="/data", wal_dir="/disk"))
+    member.settle()
+    member.engine.request_snapshot(lambda result: None)
+    member.settle()
+    fs = SimFileSystem(unmarked(member.fs.image()))
+    fs.open("/data/member/founding", create=True).close()
+    with pytest.raises(DataDirError, match="holds no log"):
+        Member(fs, Config(data_dir="/data", wal_dir="/unmounted", initial_snapshot="backup.db"))
+    assert fs.listdir("/data/member/snap")

@@ -33,6 +33,7 @@ from kvserver.node.core.state_machine import StateHeader
 from kvserver.node.start import founding
 from kvserver.node.start.data_dir import open_data_dir
 from kvserver.node.start.founding import ClusterView, Identity
+from kvserver.node.start.pairing import FOUNDING_TERM
 from kvserver.raft import ConfState
 from kvserver.runtime import Clock, SystemClock
 from kvserver.storage import FileSystem, Snapshotter, SnapshotWriter
@@ -43,8 +44,6 @@ log = logging.getLogger(__name__)
 RAISE_BY = 1_000_000_000
 """Revisions that a restored store is raised by unless told otherwise: more than were written since any backup that is
 worth restoring, so that none comes a second time."""
-
-TERM = 1
 
 PROGRESS_SECONDS = 2.0
 
@@ -104,9 +103,9 @@ class InitialSnapshot:
                 yield from counted(chunks, database.used_bytes, self.progress)
                 digest.result()  # nothing counts of a damaged file
 
-            _save(snapshotter.create(index, TERM, in_haste=True), state())
+            _save(snapshotter.create(index, FOUNDING_TERM, in_haste=True), state())
         log.info("restored %s at revision %d as cluster %x", self.path, contents.revision, identity.cluster_id)
-        return replace(identity, founders=(), snapshot=(index, TERM))
+        return replace(identity, founders=(), snapshot=(index, FOUNDING_TERM))
 
     def _digest(self) -> bytes:
         """Check the file's checksum, on another thread than the one that takes the file apart."""
@@ -229,7 +228,7 @@ def _header(contents: Contents, identity: Identity, index: int) -> StateHeader:
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
     return StateHeader(
         index=index,
-        term=TERM,
+        term=FOUNDING_TERM,
         cluster_id=identity.cluster_id,
         membership=Membership(members, (), cluster_version_of(ETCD_VERSION)),
         conf_state=ConfState(tuple(sorted(member.member_id for member in members))),

@@ -4,21 +4,22 @@ Ids of cluster and member do not tell, since equal flags give equal ids. So both
 ``pair-<random id>-<checksum of the log's metadata>``. It is all name, so a crash leaves it whole or not at all, and it
 moves with its directory. Releases up to 0.2.0 neither write nor notice it.
 
-A new member makes, each durable before the next: ``member/founding``, ``member/snap``, the log, the mark of the data
-directory, the mark of the log. A start goes on from any of these steps. Directories without a common mark are judged by
-what they hold, and marked when the member has been found to fit its flags.
+A new member makes, each durable before the next: ``member/founding``, ``member/snap``, its initial snapshot if it has
+one, the log, the mark of the data directory, the mark of the log. A start goes on from any of these steps. Directories
+without a common mark are judged by what they hold, and marked when the member has been found to fit its flags.
 """
 
 from __future__ import annotations
 
 import logging
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 from secrets import token_hex
 
 from kvserver.errors import DataDirError
 from kvserver.node.core.state_machine import StateHeader
-from kvserver.storage import CorruptionError, FileSystem, Snapshotter, Wal
+from kvserver.storage import CorruptionError, FileSystem, SnapshotInfo, Snapshotter, Wal
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,9 @@ SUPERSEDED = MARK_PREFIX + "superseded"
 
 FOUNDING = "founding"
 """Tells a data directory whose log was never made from one of an earlier release whose log is missing."""
+
+FOUNDING_TERM = 1
+"""The term of a snapshot that a cluster begins with. The first leader has the next one."""
 
 
 class Pairing:
@@ -62,14 +66,20 @@ class Pairing:
             )
         names = self._names(self._member_path)
         never_served = FOUNDING in names or "wal" in names or "lock" in self._names(self._wal_path)
-        if self._data_marks or ("snap" in names and (not never_served or self._snapshotter().list())):
+        # The terms count too: an earlier release may have served here, and left FOUNDING as it was.
+        has_data = any(FOUNDING not in names or info.term != FOUNDING_TERM for info in self._snapshots())
+        if self._data_marks or has_data or ("snap" in names and not never_served):
             raise DataDirError(
                 f"--data-dir={self._data_path} has been used, but {self._wal_path} holds no log: mount its disk, or "
                 "name the log with --wal-dir; if it is lost, restore a backup or begin anew in an empty --data-dir"
             )
 
     def begin(self) -> None:
-        """Prepare both directories for a new log."""
+        """Prepare both directories for a new log, after :meth:`check_without_log`."""
+        for info in self._snapshots():
+            self._fs.unlink(str(self._snap_path / info.name))
+            self._fs.fsync_dir(str(self._snap_path))
+            log.warning("a start with --initial-snapshot was interrupted: removed its %s, beginning anew", info.name)
         self._set_mark(self._wal_path, None)
         self._create(self._member_path, FOUNDING)
 
@@ -149,6 +159,9 @@ class Pairing:
         except DataDirError:
             return False  # the same directory, by a link or a mount
         return True
+
+    def _snapshots(self) -> Sequence[SnapshotInfo]:
+        return self._snapshotter().list() if self._fs.is_dir(str(self._snap_path)) else ()
 
     def _snapshotter(self) -> Snapshotter:
         return Snapshotter(self._fs, str(self._snap_path), read_only=True)
