@@ -279,6 +279,10 @@ WORK_SLICE_SECONDS = 0.001
 JSON_SLICE_BYTES = 16_384
 """A message above this is parsed and written as JSON in slices of this size: some 200 small keys with their values."""
 
+JSON_WHOLE_BYTES_MAX = 131_072
+JSON_WHOLE_FIELDS_MAX = 16
+"""A message of a few large values is written at one go up to this size: keys take the time, and bytes hardly any."""
+
 JSON_SLICE_SECONDS_MIN = 0.0002
 JSON_SLICE_SECONDS_MAX = 0.002
 """Time that the slices of one message take of the loop before others get their turn: the more, the busier it is."""

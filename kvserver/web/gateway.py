@@ -27,7 +27,7 @@ from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
 from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
 from kvserver.web.gojson import JsonError, Splitter
 from kvserver.web.jsonpb import codec_of, quote
-from kvserver.web.slices import Conversion, Slices, json_slices
+from kvserver.web.slices import Conversion, Slices, has_few_values, json_slices
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import StreamHandler, StreamMethod, UnaryMethod
 
@@ -250,7 +250,7 @@ class UnaryCall:
 
     def respond(self, stream_id: int, message: bytes) -> None:
         """Answer with a serialized message; nothing if the caller is gone."""
-        if len(message) > limits.JSON_SLICE_BYTES:
+        if len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message):
             self.respond_in_parts(stream_id, [message])
         elif self._take():
             try:
@@ -428,7 +428,9 @@ class StreamCall:
             return
         if not self._rpc.answers_stream:
             self._unary_answer = message
-        elif self._unconverted or len(message) > limits.JSON_SLICE_BYTES:
+        elif self._unconverted or (
+            len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message)
+        ):
             self.send_in_parts(message)
         else:
             line = b'{"result":' + self._rpc.response.to_json(message) + b"}\n"

@@ -16,10 +16,11 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from math import inf
 
-from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError
 
 from kvserver import limits
+from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.web.jsonpb import Codec, codec_of
 
 Slices = Generator[None, None, list[bytes]]
@@ -69,6 +70,29 @@ class Conversion:
         """Give up; ``done`` is not called any more."""
         if self._next is not None:
             self._next.cancel()
+
+
+def has_few_values(codec: Codec, message: bytes) -> bool:
+    """Return whether a message that is larger than a slice takes no longer than one."""
+    if len(message) > limits.JSON_WHOLE_BYTES_MAX:
+        return False
+    left = limits.JSON_WHOLE_FIELDS_MAX
+    small = limits.JSON_SLICE_BYTES // left  # whatever is in such fields, together they are one slice
+    unread: list[tuple[Descriptor, int, int]] = [(codec.descriptor, 0, len(message))]
+    try:
+        for descriptor, position, end in unread:
+            while position < end:
+                if not left:
+                    return False
+                left -= 1
+                number, start, position = _field_at(message, position)
+                if position - start > small:
+                    inner = descriptor.fields_by_number[number].message_type
+                    if inner is not None and inner is not KeyValue.DESCRIPTOR:
+                        unread.append((inner, start, position))
+    except (LookupError, DecodeError):
+        return False  # its conversion reports what is wrong
+    return True
 
 
 def json_slices(codec: Codec, parts: Sequence[bytes]) -> Slices:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver import limits
 from kvserver.proto.rpc_pb2 import DeleteRangeResponse, RangeResponse, TxnResponse, WatchResponse
 from kvserver.web.jsonpb import Codec, codec_of
-from kvserver.web.slices import json_slices
+from kvserver.web.slices import has_few_values, json_slices
 from tests.web.support import serving
 from tests.web.test_json import RESPONSES
 
@@ -59,6 +59,17 @@ def test_no_slice_is_large_whatever_the_shape_of_the_message(message: Message) -
     assert pauses >= len(data) / (3 * limits.JSON_SLICE_BYTES)
     with pytest.raises(DecodeError):
         sliced(codec, [data[:-1]])
+
+
+@pytest.mark.parametrize(("count", "size", "is_few"), [(1, 20_000, True), (2000, 10, False), (1, 200_000, False)])
+def test_only_a_few_values_of_moderate_size_are_spared_the_slices(count: int, size: int, is_few: bool) -> None:
+    kvs = [{"key": b"k", "value": bytes(size)}] * count
+    for message in (
+        RangeResponse(header={"revision": 1}, kvs=kvs, count=count),
+        TxnResponse(responses=[{"response_range": {"kvs": kvs}}]),
+        WatchResponse(events=[{"kv": kv} for kv in kvs]),
+    ):
+        assert has_few_values(codec_of(message.DESCRIPTOR), message.SerializeToString()) == is_few
 
 
 @pytest.mark.asyncio
