@@ -164,6 +164,10 @@ class HttpHandler(Protocol):
         """How much of the unfinished request it keeps."""
 
     @property
+    def is_stream(self) -> bool:
+        """Whether the request's body may rest as long as it likes."""
+
+    @property
     def is_endless(self) -> bool:
         """Whether the request lasts as long as its client likes; see :class:`StreamMethod`."""
 

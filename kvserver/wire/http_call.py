@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from kvserver.limits import HTTP_BODY_PAUSE_SECONDS
 from kvserver.wire import frames
 from kvserver.wire.answering import AnsweringConnection
 from kvserver.wire.faults import StreamFaultError
@@ -24,7 +25,16 @@ _head = frames.HEAD.pack
 class HttpCall(OutStream):
     """One request; to its handler an :class:`~kvserver.wire.handlers.HttpStream`. Hot: one object a request."""
 
-    __slots__ = ("_conn", "_half_closed", "_handler", "_held_bytes", "_missing_bytes", "_recv_window", "closed")
+    __slots__ = (
+        "_conn",
+        "_half_closed",
+        "_handler",
+        "_held_bytes",
+        "_missing_bytes",
+        "_quiet_since",
+        "_recv_window",
+        "closed",
+    )
 
     def __init__(self, conn: AnsweringConnection, stream_id: int, head: HttpHead) -> None:
         super().__init__(stream_id, conn._peer_window)
@@ -33,6 +43,7 @@ class HttpCall(OutStream):
         self._half_closed = False
         self._held_bytes = 0
         self._missing_bytes = head.body_bytes
+        self._quiet_since: float | None = None
         self._recv_window = conn.limits.stream_window_bytes
         self.closed = False
         """Nothing more can be sent: answered, reset, or the connection is gone."""
@@ -72,7 +83,11 @@ class HttpCall(OutStream):
         except Exception as error:  # the handler's fault must not end the connection
             self._handler_failed(error)
         if end_stream or self.closed:
+            if self._held_bytes:
+                self._hold_nothing()
             return
+        if payload:
+            self._quiet_since = None
         conn = self._conn
         conn._partial_bytes += handler.held_bytes - self._held_bytes
         self._held_bytes = handler.held_bytes
@@ -82,6 +97,15 @@ class HttpCall(OutStream):
         if self._recv_window * 2 < limit:
             conn._out.append(frames.window_update(self.stream_id, limit - self._recv_window))
             self._recv_window = limit
+
+    def on_tick(self, now: float) -> None:
+        """Reset a unary request whose body has stopped coming."""
+        if self._half_closed or self._handler is None or self._handler.is_stream:
+            return
+        if self._quiet_since is None or self._conn._paused:  # nothing is read during a pause
+            self._quiet_since = now
+        elif now - self._quiet_since > HTTP_BODY_PAUSE_SECONDS:
+            self._conn._reset_stream(self.stream_id, ErrorCode.CANCEL)
 
     def after_pump(self) -> None:
         """Tell the handler when the queue is empty."""
@@ -105,8 +129,11 @@ class HttpCall(OutStream):
         self.closed = True
         self._handler = None
         if self._held_bytes:
-            self._conn._partial_bytes -= self._held_bytes
-            self._held_bytes = 0
+            self._hold_nothing()
+
+    def _hold_nothing(self) -> None:
+        self._conn._partial_bytes -= self._held_bytes
+        self._held_bytes = 0
 
     def _guard(self, call: Callable[[], None]) -> None:
         try:

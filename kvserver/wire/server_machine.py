@@ -565,6 +565,10 @@ class ServerConnection(AnsweringConnection):
             if now - self._started_at > limits.handshake_seconds:
                 return "no HTTP/2 greeting in time"
             return None
+        if self.serves_http:
+            for stream in list(self._streams.values()):
+                if isinstance(stream, HttpCall):
+                    stream.on_tick(now)
         if self.bytes_received != self._seen_bytes:
             self._seen_bytes = self.bytes_received
             self._last_active = now

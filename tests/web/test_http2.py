@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import ssl
+import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
+from kvserver import limits
 from kvserver.proto.rpc_pb2 import RangeResponse
 from kvserver.wire.limits import WireLimits
 from tests.support.certificates import TestAuthority
@@ -62,6 +64,12 @@ class Client:
                     self.resets[event.stream_id] = event.error_code
                 elif isinstance(event, events.PingAckReceived):
                     self.pongs += 1
+
+    async def round_trip(self) -> None:
+        """Wait until the server has read all that was sent, and its answers so far are here."""
+        before = self.pongs
+        self.h2.ping(bytes(8))
+        await self.until(lambda: self.pongs > before)
 
     async def request(
         self, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
@@ -200,6 +208,40 @@ async def test_unfinished_bodies_of_a_connection_have_a_limit_and_ended_ones_do_
                 await client.until(lambda: client.ended and client.resets)
                 assert client.resets.popitem() == (refused, ErrorCodes.ENHANCE_YOUR_CALM)
                 assert client.answers[client.ended.pop()].status == 200
+
+
+@pytest.mark.parametrize("path", ["/v3/kv/compaction", "/v3/watch"])
+async def test_a_complete_body_does_not_count_as_unfinished_while_its_answer_lasts(path: str) -> None:
+    async with serving() as served:
+        served.grpc.limits = WireLimits(partial_bytes_max=1500)
+        async with connected(served) as client:
+            for _ in range(3):
+                stream = client.begin("POST", path)
+                client.h2.send_data(stream, b'{"a":"' + b"a" * 1000)
+                client.h2.send_data(stream, b'"}', end_stream=True)
+            await client.round_trip()
+            assert not client.resets
+
+
+async def test_only_a_unary_request_whose_body_stops_coming_is_reset() -> None:
+    async with serving() as served, connected(served) as client:
+        now = time.monotonic()
+        served.grpc._clock = lambda: now
+        silent, stalled, slow = (client.begin("POST", "/v3/kv/put") for _ in range(3))
+        watch = client.begin("POST", "/v3/watch")
+        client.begin("POST", "/v3/kv/compaction", end=True)  # is never answered
+        for stream in (stalled, slow, watch):
+            client.h2.send_data(stream, b"{")
+        for step in range(4):
+            client.h2.send_data(slow, b" ")
+            await client.round_trip()
+            assert client.resets == dict.fromkeys((silent, stalled) if step == 3 else (), ErrorCodes.CANCEL)
+            (connection,) = served.grpc._connections
+            now += 0.6 * limits.HTTP_BODY_PAUSE_SECONDS if step else 0
+            connection.tick(now)
+        client.h2.send_data(slow, b"}", end_stream=True)
+        await client.until(lambda: slow in client.ended)
+        assert client.answers[slow].status == 200
 
 
 async def test_a_client_of_pages_may_ping_an_idle_connection() -> None:
