@@ -8,12 +8,12 @@ import inspect
 import pkgutil
 import re
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 LITERAL = re.compile(r"(?:^::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
-TABLE = re.compile(r"^=+ [= ]+\n((?:.+\n)+)", re.MULTILINE)
+TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 HIDDEN = {"after_fork"}
 
@@ -29,14 +29,31 @@ def escaped(text: str) -> str:
     return re.sub(r"(```.*?```|`[^`]*`|\*+\w[^*]*\*+)|[<*]", lambda m: m[1] or "\\" + m[0], text, flags=re.DOTALL)
 
 
+def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table in Markdown."""
+    lines = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in [head, ["---"] * len(head), *rows]]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _from_rst_table(match: re.Match[str]) -> str:
+    """Return a simple table of reStructuredText in Markdown; a line with only its last cell continues a row."""
+    rule, body = match.groups()
+    starts = [column.start() for column in re.finditer("=+", rule)]
+    rows = [] if body.count(rule) == 2 else [[""] * len(starts)]
+    for line in body.replace(rule, "").splitlines():
+        cells = [line[start:end].strip() for start, end in zip(starts, [*starts[1:], None], strict=True)]
+        if any(cells[:-1]):
+            rows.append(cells)
+        else:
+            rows[-1][-1] += f" {cells[-1]}"
+    return table(rows[0], rows[1:]) + "\n"
+
+
 def markdown(docstring: str, links: Mapping[str, str]) -> str:
     """Return a docstring of Google's style as Markdown; ``links`` says where classes are described."""
 
     def code(match: re.Match[str]) -> str:
         return f"\n\n```\n{textwrap.dedent(match[1]).strip()}\n```\n\n"
-
-    def table(match: re.Match[str]) -> str:
-        return "```\n" + re.sub(r"(?m)^[= ]+\n|:\w+:(?=`)|`~?", "", match[1]) + "```\n"
 
     def section(match: re.Match[str]) -> str:
         body = textwrap.dedent(match[2]).strip()
@@ -49,8 +66,8 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
         link = links.get(match[3] or match[2])
         return f"[`{shown}`]({link})" if link else f"`{shown}`"
 
-    text = inspect.cleandoc(docstring).replace("``", "`") + "\n"
-    for pattern, replacement in ((TABLE, table), (SECTION, section), (LITERAL, code), (DOCTEST, code), (ROLE, role)):
+    text = TABLE.sub(_from_rst_table, inspect.cleandoc(docstring) + "\n").replace("``", "`")
+    for pattern, replacement in ((SECTION, section), (LITERAL, code), (DOCTEST, code), (ROLE, role)):
         text = pattern.sub(replacement, text)
     return re.sub(r"\n{3,}", "\n\n", escaped(text)).strip()
 

@@ -15,8 +15,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from recipes import Client, Put, Session
+from tests.docs.api import table
 from tests.docs.pages import ROOT
-from tests.docs.tables import table
 from tests.support.processes import NodeProcess
 
 PAGE = ROOT / "docs/sizing.md"

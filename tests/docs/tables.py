@@ -16,15 +16,9 @@ import recipes
 from kvserver.cli import help_text
 from recipes.ctl.commands import Command
 from recipes.ctl.tree import build
-from tests.docs.api import escaped, markdown
+from tests.docs.api import escaped, markdown, table
 
 FLAG = re.compile(r"^  (--\S+) '(.*)'\n((?:    .*\n?)+)", re.MULTILINE)
-
-
-def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a table in Markdown."""
-    lines = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in [head, ["---"] * len(head), *rows]]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def _flag_table(flags: Iterable[Sequence[str]]) -> str:
