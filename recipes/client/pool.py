@@ -171,6 +171,10 @@ class Pool:
         if server.open_connection is not None:
             return
         config, endpoint = self._config, server.endpoint
+        ping_seconds, ping_timeout_seconds = config.keepalive or (
+            PING_SECONDS,
+            PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS,
+        )
         connection = await GrpcConnection.connect(
             endpoint.host,
             endpoint.port,
@@ -178,10 +182,8 @@ class Pool:
             ssl=config.tls_for(endpoint),
             server_name=config.server_name,
             timeout_seconds=config.dial_timeout_seconds,
-            keepalive_seconds=PING_SECONDS,
-            keepalive_timeout_seconds=(
-                PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS
-            ),
+            keepalive_seconds=ping_seconds,
+            keepalive_timeout_seconds=ping_timeout_seconds,
         )
         try:
             await self._prepare(connection)

@@ -38,6 +38,7 @@ class ChannelConfig:
         user: Name to authenticate with, None for no authentication.
         password: The user's password.
         token: What calls carry as long as no user has authenticated, None for nothing.
+        keepalive: Seconds until a silent server is pinged, and then given up; None for the usual ones.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -49,6 +50,7 @@ class ChannelConfig:
     user: str | None = None
     password: str = field(default="", repr=False)
     token: bytes | None = None
+    keepalive: tuple[float, float] | None = None
 
     @classmethod
     def parse(

@@ -134,5 +134,6 @@ def _config(invocation: Invocation) -> ChannelConfig:
         tls=client.tls or (Tls().context() if any(endpoint.tls for endpoint in endpoints) else None),
         user=None if client.credentials is None else client.credentials.user,
         password="" if client.credentials is None else client.credentials.password,
+        keepalive=client.keepalive,
         token=client.token or None,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import TYPE_CHECKING, Protocol
 
 from recipes._base.environment import split_endpoints, split_user
@@ -12,6 +13,9 @@ from recipes.ctl.transport import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Client, 
 
 if TYPE_CHECKING:
     import ssl
+
+PASSPHRASE_BYTES_MAX = 1023
+"""What OpenSSL has room for."""
 
 
 class Asker(Protocol):
@@ -119,22 +123,24 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
 
 
 def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
-    """Load the client's certificate; the passphrase of its key is asked for only where there is a terminal."""
+    """Load the client's certificate; the passphrase of its key is asked for on a terminal, or piped in."""
     import ssl
 
     was_asked = False
 
-    def passphrase() -> str:
+    def passphrase() -> str | bytes:
         nonlocal was_asked
-        if not _has_terminal():
-            raise bad_args(
-                f"--key={key}: the key is encrypted, and there is no terminal to ask for its passphrase; "
-                "give one that is not, readable by this user alone"
-            )
-        from getpass import getpass
-
         was_asked = True
-        return getpass("Enter PEM pass phrase:")
+        if _has_terminal():
+            from getpass import getpass
+
+            return getpass("Enter PEM pass phrase:")
+        if sys.stdin is not None and (piped := sys.stdin.buffer.readline(PASSPHRASE_BYTES_MAX)):
+            return piped.removesuffix(b"\n")
+        raise bad_args(
+            f"--key={key}: the key is encrypted, and there is no terminal to ask for its passphrase; "
+            "give one that is not, readable by this user alone"
+        )
 
     try:
         context.load_cert_chain(cert, key, passphrase)

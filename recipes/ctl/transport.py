@@ -352,7 +352,7 @@ class Client:
         """What the user lacked for the last call that was refused for want of a right."""
         self._dial_timeout = dial_timeout
         # etcd drops clients that ping more often than every five seconds; its own client rounds up to ten.
-        self._keepalive = (max(10.0, keepalive_seconds), keepalive_timeout_seconds)
+        self.keepalive = (max(10.0, keepalive_seconds), keepalive_timeout_seconds)
         self._warn = warn
         self._warned = ""
         self._next = 0
@@ -367,8 +367,8 @@ class Client:
             tls=self.tls,
             credentials=self.credentials,
             dial_timeout=self._dial_timeout,
-            keepalive_seconds=self._keepalive[0],
-            keepalive_timeout_seconds=self._keepalive[1],
+            keepalive_seconds=self.keepalive[0],
+            keepalive_timeout_seconds=self.keepalive[1],
             warn=self._warn,
             request_bytes_max=self._request_bytes_max,
             answer_bytes_max=self._answer_bytes_max,
@@ -555,7 +555,7 @@ class Client:
             if connection is not None:
                 self._selector.unregister(connection.socket)
         if connection is not None:
-            reason = connection.machine.on_tick(time.monotonic(), *self._keepalive)
+            reason = connection.machine.on_tick(time.monotonic(), *self.keepalive)
             if reason is not None:
                 connection.machine.connection_failed(reason)
 

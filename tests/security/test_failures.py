@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import io
 import ssl
 import subprocess
 import sys
@@ -163,3 +164,12 @@ async def test_a_passphrase_is_asked_for_on_a_terminal(
         assert "not its passphrase" in (await kvctl(server.client_url, *put, f"--key={encrypted.key}"))[2]
         assert await kvctl(server.client_url, *put, f"--key={encrypted.key}") == (0, "OK\n", "")
         assert "key does not match" in (await kvctl(server.client_url, *put, f"--key={ca.key}"))[2]
+
+
+@pytest.mark.asyncio
+async def test_a_passphrase_can_be_piped_in(tmp_path, ca, shown, encrypted, monkeypatch) -> None:
+    monkeypatch.setattr(settings, "_has_terminal", lambda: False)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"secret\n")))
+    flags = [f"--cacert={ca.cert}", f"--cert={encrypted.cert}", f"--key={encrypted.key}"]
+    async with node(tmp_path, shown) as server:
+        assert await kvctl(server.client_url, "put", "k", "v", *flags) == (0, "OK\n", "")
