@@ -19,7 +19,7 @@ from recipes._base.queue_store import Place
 from recipes.client.clock import now
 
 CHOICES = 32
-"""Rivals choose among so many of the first free items, or :data:`LINKS_MAX` for each job wanted if that is more."""
+"""Rivals choose among so many of the first free items, and two more for each further job that they want."""
 
 LINKS_MAX = 4
 """Candidates in a chain."""
@@ -35,6 +35,9 @@ NEWS_SECONDS = 0.02
 
 ALONE = 0.05
 """Rivals that take fewer items than this between two txns, on average, do not count."""
+
+LOSSES_BORNE = 0.2
+"""While rivals take no more than this share of what is tried, trying again costs less than a second link."""
 
 MISSED_MAX = 0.4
 """So many items, on average, may come and go between two txns before it pays to list the items too."""
@@ -97,7 +100,7 @@ class Candidates:
 
     def width(self, wanted: int) -> int:
         """Return among how many of the first items the chains for so many jobs are laid."""
-        return max(wanted * self._links(wanted), min(CHOICES, wanted + int(3 * self._rivalry)))
+        return max(wanted * self._links(wanted), min(CHOICES + 2 * (wanted - 1), wanted + int(3 * self._rivalry)))
 
     def to_check(self, wanted: int) -> int:
         """Return how many items a txn should list to see which are finished: none while their claims tell enough."""
@@ -108,7 +111,8 @@ class Candidates:
         return self.free[: self.width(wanted) + CHOICES + int(self._rivalry)]
 
     def _links(self, wanted: int) -> int:
-        return min(LINKS_MAX, 1 + math.ceil(self._rivalry / wanted)) if self.has_rivals else 1
+        most = max(2, LINKS_MAX + 1 - wanted)  # of several chains some win anyway
+        return min(most, 1 + math.ceil(self._rivalry / wanted - LOSSES_BORNE))
 
     def chains(self, wanted: int) -> list[list[Place]]:
         """Return a chain for each job that is wanted, as far as there are items; no id is in them twice."""

@@ -42,6 +42,9 @@ LANES_MAX = 8
 UNSEEN_CLAIMS_MAX = 64
 """Claims of items far back in the queue that a bookmark keeps track of; each is an operation of a look."""
 
+RARE_REVISIONS = 32
+"""With no more revisions than these between two looks, catching up costs less than asking for a shared bookmark."""
+
 SHARED_IDS_MAX = 256
 """A bookmark with more ids is not worth its room in the store."""
 
@@ -125,18 +128,21 @@ class Head:
     def __init__(self, store: QueueStore) -> None:
         self._store = store
         self._bookmark = Bookmark()
+        self._looks_rarely = True
         self._worth_sharing = False
-        self._claims_listed = 0
+        self._claims_listed = self._claims_new = 0
         self._horizon = ""
 
     async def look(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None) -> Outlook:
         """Find about so many of the items that are due and free; none only if there are none."""
         store, bookmark = self._store, self._bookmark
-        if bookmark.marks:
+        if bookmark.marks and self._looks_rarely:
             shared = Bookmark.decode(await store.client.get(store.bookmark_key, timeout=timeout), store)
             if shared.revision > bookmark.revision and shared.marks:
                 bookmark = shared
-        limit = wanted + (len(bookmark.loose) + 2 * UNMARKED_CLAIMS if bookmark.marks else self._claims_listed)
+        limit = wanted + self._claims_listed
+        if bookmark.marks:
+            limit = wanted + len(bookmark.loose) + len(bookmark.unseen) + self._claims_new + UNMARKED_CLAIMS
         horizon = self._horizon
         while True:
             gaps = self._gaps(bookmark)
@@ -175,9 +181,10 @@ class Head:
                     limit = max(len(claimed) + wanted, 2 * limit)
                     continue
             marks = {lane: key for lane, key in bookmark.marks.items() if marked[lane]}
+            self._looks_rarely = result.revision - self._bookmark.revision > RARE_REVISIONS
             self._bookmark = self._advanced(marks, keys, listed, tuple(known - listed), result.revision)
-            self._worth_sharing = len(claims) >= UNMARKED_CLAIMS
-            self._claims_listed = len(listed)
+            self._worth_sharing = self._looks_rarely and len(claims) >= UNMARKED_CLAIMS
+            self._claims_listed, self._claims_new = len(listed), len(claims) if bookmark.marks else 0
             self._horizon = self._reach(ranges[-1]) if ends_early or ranges[-1].count > LONG_BACKLOG else ""
             return outlook
 

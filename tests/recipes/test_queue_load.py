@@ -145,7 +145,7 @@ async def test_cost_whatever_the_number_of_claims(kv: Client, meter: Meter, clai
     requests, keys = meter.each(40)
     for taker in takers:
         await taker.close()
-    assert requests == 3
+    assert requests <= 3
     assert keys <= 55
 
 
