@@ -50,6 +50,9 @@ T = TypeVar("T")
 JOBS_MAX = 32
 """Jobs claimed by one txn, and jobs acknowledged by it: with the nesting, 80 of the 128 operations that etcd allows."""
 
+CONTESTED_JOBS_MAX = 8
+"""The same among rivals: a small txn loses less, and the first slots work while the others are filled."""
+
 UNIQUE_BYTES = 6
 """Random bytes in a claim's value: an attempt recognises itself."""
 
@@ -95,7 +98,6 @@ class Claimer:
 
     Attributes:
         candidates: What it tries next.
-        jobs_max: How many jobs the servers let one txn claim.
     """
 
     def __init__(self, store: QueueStore, head: Head, owner: str) -> None:
@@ -105,7 +107,12 @@ class Claimer:
         self._owner = owner
         self._base = store.client.namespace + to_bytes(store.base)
         self.candidates = Candidates()
-        self.jobs_max = JOBS_MAX
+        self._jobs_allowed = JOBS_MAX
+
+    @property
+    def jobs_max(self) -> int:
+        """How many jobs the next txn may claim."""
+        return min(self._jobs_allowed, CONTESTED_JOBS_MAX) if self.candidates.has_rivals else self._jobs_allowed
 
     async def look(self, wanted: int) -> None:
         """Find candidates for so many jobs."""
@@ -132,7 +139,7 @@ class Claimer:
         session.check()
         candidates = self.candidates
         chains = candidates.chains(wanted)
-        if self.jobs_max == 1:
+        if self._jobs_allowed == 1:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
         carried = along.txns if along else []
@@ -150,9 +157,9 @@ class Claimer:
             if may_have_written(error):
                 if found := await self._recover(session, chains, name, error):
                     return await self._count(session, found)
-            elif error.message == TooManyOperationsError.message and self.jobs_max > 1:
-                self.jobs_max //= 2
-                logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self.jobs_max)
+            elif error.message == TooManyOperationsError.message and self._jobs_allowed > 1:
+                self._jobs_allowed //= 2
+                logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self._jobs_allowed)
                 return []
             elif carried and not may_pass(error):
                 return []  # the next txn shows whose fault it was

@@ -45,8 +45,11 @@ UNSEEN_CLAIMS_MAX = 64
 RARE_REVISIONS = 32
 """With no more revisions than these between two looks, catching up costs less than asking for a shared bookmark."""
 
-SHARED_IDS_MAX = 256
-"""A bookmark with more ids is not worth its room in the store."""
+MANY_CLAIMS = 256
+"""With more claims than these even a few revisions may bring many."""
+
+SHARED_KEYS_MAX = 256
+"""A bookmark with more keys is not worth its room in the store."""
 
 LONG_BACKLOG = 2000
 """etcd visits every key of a range to count it, whatever the limit: from so many on a look ends its range early."""
@@ -81,8 +84,8 @@ class Bookmark:
     Attributes:
         revision: As of when.
         marks: By the prefix of a lane, the key before which all its items were claimed.
-        loose: The ids of the other claimed items at the head of the queue.
-        unseen: Those of claimed items further back than the look went.
+        loose: The keys of the other claimed items at the head of the queue.
+        unseen: The ids of claimed items further back than the look went.
     """
 
     revision: int = 0
@@ -128,7 +131,7 @@ class Head:
     def __init__(self, store: QueueStore) -> None:
         self._store = store
         self._bookmark = Bookmark()
-        self._looks_rarely = True
+        self._falls_behind = True
         self._worth_sharing = False
         self._claims_listed = self._claims_new = 0
         self._horizon = ""
@@ -136,7 +139,7 @@ class Head:
     async def look(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None) -> Outlook:
         """Find about so many of the items that are due and free; none only if there are none."""
         store, bookmark = self._store, self._bookmark
-        if bookmark.marks and self._looks_rarely:
+        if bookmark.marks and self._falls_behind:
             shared = Bookmark.decode(await store.client.get(store.bookmark_key, timeout=timeout), store)
             if shared.revision > bookmark.revision and shared.marks:
                 bookmark = shared
@@ -163,10 +166,14 @@ class Head:
             total = next(answers, claims).count
 
             known.update(id_in(claim.key) for claim in claims)
-            claimed = known | bookmark.loose
+            claimed = known.union(map(id_in, bookmark.loose))
             listings = [
                 _Listing(keys_of(found), found.more or (ends_early and found is ranges[-1])) for found in ranges
             ]
+            for (start, end), listing in zip(self._gaps(bookmark), listings, strict=True):
+                if listing.more:  # what was not read counts as still claimed: a claim left out could hide a free item
+                    last = max(listing.keys, default=start)
+                    known.update(id_in(key) for key in bookmark.loose if last <= key < end)
             keys = [key for listing in listings for key in listing.keys]
             listed = claimed.intersection(map(id_in, keys))
             if sum(marked.values()) + len(listed | known) != total and bookmark.marks:
@@ -181,9 +188,9 @@ class Head:
                     limit = max(len(claimed) + wanted, 2 * limit)
                     continue
             marks = {lane: key for lane, key in bookmark.marks.items() if marked[lane]}
-            self._looks_rarely = result.revision - self._bookmark.revision > RARE_REVISIONS
+            self._falls_behind = result.revision - self._bookmark.revision > RARE_REVISIONS or total > MANY_CLAIMS
             self._bookmark = self._advanced(marks, keys, listed, tuple(known - listed), result.revision)
-            self._worth_sharing = self._looks_rarely and len(claims) >= UNMARKED_CLAIMS
+            self._worth_sharing = self._falls_behind and len(claims) >= UNMARKED_CLAIMS
             self._claims_listed, self._claims_new = len(listed), len(claims) if bookmark.marks else 0
             self._horizon = self._reach(ranges[-1]) if ends_early or ranges[-1].count > LONG_BACKLOG else ""
             return outlook
@@ -191,7 +198,7 @@ class Head:
     def to_share(self) -> Bookmark | None:
         """Return the bookmark, once, if it spares others work."""
         bookmark, worth, self._worth_sharing = self._bookmark, self._worth_sharing, False
-        return bookmark if worth and bookmark.marks and len(bookmark.loose) <= SHARED_IDS_MAX else None
+        return bookmark if worth and bookmark.marks and len(bookmark.loose) <= SHARED_KEYS_MAX else None
 
     def _gaps(self, bookmark: Bookmark) -> list[tuple[str, str]]:
         """Return the ranges of items' keys that are before no mark: that of the delayed items, then the others."""
@@ -237,8 +244,9 @@ class Head:
         return Outlook(free, bool(unfinished), later, revision, now())
 
     def _free(self, listing: _Listing, claimed: set[str]) -> list[Place]:
-        places = map(self._store.place, listing.keys, listing.keys.values())
-        return [place for place in places if place is not None and place.id not in claimed]
+        place = self._store.place
+        places = [place(key, created) for key, created in listing.keys.items() if id_in(key) not in claimed]
+        return list(filter(None, places))
 
     def _advanced(
         self, marks: dict[str, str], keys: list[str], claimed: set[str], unseen: tuple[str, ...], revision: int
@@ -246,13 +254,13 @@ class Head:
         """Return a bookmark with the marks moved over the claimed items that follow them."""
         if len(unseen) > UNSEEN_CLAIMS_MAX or not (marks or len(claimed) >= MARKED_CLAIMS_MIN):
             return Bookmark()
-        loose = set(claimed)
+        loose = {key for key in keys if id_in(key) in claimed}
         for lane, in_lane in groupby(keys, self._store.lane):
-            run = list(takewhile(lambda key: id_in(key) in claimed, in_lane))
+            run = list(takewhile(loose.__contains__, in_lane))
             may_begin = len(run) >= MARKED_CLAIMS_MIN and len(marks) < LANES_MAX
             if may_begin or (lane in marks and len(run) > UNMARKED_CLAIMS):
                 marks[lane] = run[-UNMARKED_CLAIMS]
-                loose.difference_update(map(id_in, run[:-UNMARKED_CLAIMS]))
+                loose.difference_update(run[:-UNMARKED_CLAIMS])
         return Bookmark(revision, marks, frozenset(loose), unseen) if marks else Bookmark()
 
     def _reach(self, found: RangeResult) -> str:
