@@ -309,13 +309,14 @@ class Contender(LeasedKey):
 
     async def _landmark(self) -> Obstacle | None:
         """Return the waiter that stood a stride before this one when it joined; None if the servers cannot tell now."""
+        namespace = self._client.namespace
         read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
         try:
-            result = await self._client.txn(when=[self.guard()], then=[read], timeout=Attempts(self._session).timeout)
-        except (CompactedError, UnavailableError, DeadlineExceededError) as error:
+            answer = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
+        except ClientError as error:  # compacted, as a rule; a failure that lasts is raised by the look
             logger.info("%s: %s; looking at the queue", self.key, error)
             return None
-        return Obstacle(result.range(0)[-1].raw_key, puts=True) if result else None
+        return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True) if answer.kvs else None
 
     async def _look(self) -> tuple[Obstacle | None, int]:
         """Return what is in the way, and as of which revision; the same read proves that this key exists."""

@@ -28,7 +28,7 @@ from recipes import (
 from recipes._base.holding import Held
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
 from tests.recipes.referee import MAKERS, Referee, judged
-from tests.support.etcd import GenuineEtcd
+from tests.support.etcd import GenuineEtcd, newest
 
 CONTESTS = {"lock": ["lock"], "semaphore2": ["semaphore2"], "rwlock": ["read", "write"], "election": ["election"]}
 """The kinds of contenders in each contest."""
@@ -199,7 +199,11 @@ def main() -> None:
         with EmbeddedCluster(3) as cluster:
             writes = asyncio.run(campaign(cluster.endpoints, seeds, cluster, arguments.tasks))
     else:
-        with EmbeddedNode() if arguments.server == "kvserver" else GenuineEtcd(args=["--unsafe-no-fsync"]) as server:
+        with (
+            EmbeddedNode()
+            if arguments.server == "kvserver"
+            else GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) as server
+        ):
             writes = asyncio.run(campaign(server.endpoint, seeds, tasks=arguments.tasks))
     print(
         f"{arguments.server}, {time.monotonic() - began:.0f} s: {len(seeds)} seeds, {len(CONTESTS)} contests each, "

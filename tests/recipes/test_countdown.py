@@ -15,6 +15,7 @@ from recipes import Client, DoubleBarrier, Lock, Semaphore, Session, SessionLost
 from recipes._base import contender, countdown
 from recipes._base.countdown import CROWD, Countdown, Waiter
 from recipes._base.queue_rules import STRIDE_MAX
+from recipes.testing import EmbeddedNode
 from tests.recipes import interleavings
 from tests.recipes.conftest import Connect, not_through_proxy
 from tests.recipes.lock_costs import Costs
@@ -182,11 +183,12 @@ async def test_who_is_deleted_together_with_those_before_does_not_hold(
 
 @pytest.mark.parametrize("contest", ["lock", "semaphore2"])
 async def test_only_holders_write_while_many_count(
-    endpoint: str, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
+    node: EmbeddedNode, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "CROWD", 1)
+    # Not on etcd 3.5.1, which panics when a txn of reads is cancelled half-way; the campaign runs on the newest.
     monkeypatch.setattr(interleavings, "ACTS", 4)
-    assert (await interleavings.contest(endpoint, namespace, contest, seed=1, tasks=3)).accepted > 0
+    assert (await interleavings.contest(node.endpoint, namespace, contest, seed=1, tasks=3)).accepted > 0
 
 
 @counts_requests
