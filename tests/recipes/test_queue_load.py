@@ -179,7 +179,7 @@ async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
         elif claimed:
             one = claimed.pop(key := rng.choice(list(claimed)))
             await kv.txn(then=[Delete(store.claim_key(one)), *([Delete(key)] if action == "finish" else [])])
-            if action == "lose":
+            if action != "finish":
                 free[key] = one
         head = rng.choice(heads)
         outlook = await head.look(3)
