@@ -14,7 +14,7 @@ from itertools import accumulate
 
 from kvserver import errors
 from kvserver.mvcc.ranges import RangeOptions
-from kvserver.mvcc.records import body_of, parse_key_value, without_value
+from kvserver.mvcc.records import body_of, parse_key_value, without_values
 from kvserver.mvcc.requests import Header
 from kvserver.mvcc.store import Store
 from kvserver.proto.conventions import EVERY_KEY, varint
@@ -87,7 +87,7 @@ class RangeCursor:
         while room > 0 and keys_max and (yield from self._fill()):
             records = self._records if keys_max < 0 else self._records[:keys_max]
             if self._keys_only:
-                records = list(map(without_value, records))
+                records = without_values(records)
             taken = bisect_left(list(accumulate(map(len, records))), room) + 1
             records = records[:taken]
             del self._records[: len(records)]

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 from kvserver import errors
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
-from kvserver.mvcc.records import decode_all, without_value
+from kvserver.mvcc.records import decode_all, without_values
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest
 
@@ -168,7 +168,7 @@ class Shape:
                 del records[limit:]
         if options.keys_only:
             for start in range(0, len(records), SLICE_RECORDS):
-                records[start : start + SLICE_RECORDS] = map(without_value, records[start : start + SLICE_RECORDS])
+                records[start : start + SLICE_RECORDS] = without_values(records[start : start + SLICE_RECORDS])
                 if start:
                     yield
         return RangeResult(records, count, more)

@@ -148,11 +148,13 @@ def first_version(key: bytes, value: bytes, lease: int, revision: int) -> bytes:
     return body
 
 
-def without_value(record: bytes) -> bytes:
-    """Return the record with an empty value, as ``keys_only`` asks."""
-    message = parse_key_value(body_of(record))
-    message.ClearField("value")
-    return frame_record(message.SerializeToString())
+def without_values(records: Sequence[bytes]) -> list[bytes]:
+    """Return the records with empty values, as ``keys_only`` asks."""
+    found = []
+    for message in decode_all(records):
+        message.value = b""
+        found.append(frame_record(message.SerializeToString()))
+    return found
 
 
 def event(record: bytes) -> bytes:

@@ -232,8 +232,9 @@ class _Intervals:
         return False
 
     def update(self, other: _Intervals) -> None:
-        for start, end in zip(other._starts, other._ends, strict=True):
-            self.add(start, end)
+        if other._starts:  # most branches delete nothing
+            for start, end in zip(other._starts, other._ends, strict=True):
+                self.add(start, end)
 
 
 def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
@@ -258,15 +259,15 @@ def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
             nested.append(request)
     puts: set[bytes] = set()
     for txn in nested:
-        success_puts, success_deletes = _written(txn.success)
-        failure_puts, failure_deletes = _written(txn.failure)
-        # One key on both branches is fine: only one of them runs.
-        either = success_puts | failure_puts
-        if not puts.isdisjoint(either) or deletes.hold_any(either):
+        their_puts, their_deletes = _written(txn.success)
+        if txn.failure:  # one key on both branches is fine: only one of them runs
+            failure_puts, failure_deletes = _written(txn.failure)
+            their_puts |= failure_puts
+            their_deletes.update(failure_deletes)
+        if not puts.isdisjoint(their_puts) or deletes.hold_any(their_puts):
             raise errors.DuplicateKeyError
-        puts |= either
-        deletes.update(success_deletes)
-        deletes.update(failure_deletes)
+        puts |= their_puts
+        deletes.update(their_deletes)
     count = len(puts) + len(own)
     puts.update(own)
     if len(puts) < count or deletes.hold_any(own):

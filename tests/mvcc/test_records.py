@@ -44,7 +44,7 @@ def test_a_tombstone_holds_key_and_mod_revision(key: bytes, revision: int) -> No
 @pytest.mark.parametrize("size", [0, 10, 200, 20000])
 def test_without_value_keeps_the_rest(size: int) -> None:
     record = records.frame_record(records.first_version(b"k", b"v" * size, 7, 300))
-    kept = records.decode(records.without_value(record))
+    kept = records.decode(records.without_values([record] * 5)[-1])
     assert kept == KeyValue(key=b"k", lease=7, create_revision=300, mod_revision=300, version=1)
 
 
