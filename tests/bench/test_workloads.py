@@ -31,7 +31,8 @@ def test_reads_locks_and_workers_are_measured_on_a_node(server: BenchServer) -> 
     for rate in (rates.LOCK, rates.ASYNC_LOCK, replace(rates.QUEUE_THREADS, processes=2)):
         before = server.revision()
         done = 0.2 * rates.measure(rate, rate.program, server.endpoint, 0.2)
-        assert done < server.revision() - before
+        most_a_revision = 10 if rate.backlog else 1  # one txn claims for all threads of a worker
+        assert done < most_a_revision * (server.revision() - before)
 
 
 @pytest.mark.processes
