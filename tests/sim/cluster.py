@@ -168,6 +168,7 @@ class Cluster:
         raft = host.process.engine.raft
         self._confs[host.member_id] = raft.conf_state
         self.invariants.started(host.member_id, raft.term)
+        self.invariants.check(raft)  # now: a member alone may commit and drop entries of its disk in its first step
 
     def failed(self, host: Host) -> None:
         """Learn that a member ended by itself."""
