@@ -210,7 +210,7 @@ class Process:
         if self.alive and self.driver.failure is not None:
             if self.driver.fault is not None and not isinstance(self.driver.fault, StorageFailedError):
                 self._world.violation = self.driver.fault  # no fault of the disk's
-            if not self.driver.engine.is_alone:  # one that is alone tells nobody before the disk has it
+            if not self.driver._begun:  # else it has applied ahead of the disk, and told nobody
                 self.host.observer.stepped(self.host)  # a leader may have found entries committed, and told others
             self.host.stop("failed")
             self.host.observer.failed(self.host)
