@@ -79,7 +79,9 @@ sim: $(VENV)/.dev ## whole clusters through simulated storms: make sim SEEDS=100
 proto: $(VENV)/.dev ## regenerate kvserver/proto from the .proto files
 	$(BIN)/python -m kvserver.proto.generate
 
-faces: $(VENV)/.dev ## regenerate recipes/sync from the recipes
+proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 	$(BIN)/python -m recipes.sync.generator
 
-.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench-recipes bench sim proto faces
+faces: proxies  # its released name
+
+.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench-recipes bench sim proto proxies faces

@@ -126,8 +126,8 @@ class Server:
             grpc_server = GrpcServer(methods, limits=_wire_limits(config), caller_header=VERSION)
             self._web = web = WebServer(config, service, methods=methods, grpc_server=grpc_server, metrics=metrics)
             web.bind()
-            engine.duties.release_of = network.release_of
-            engine.duties.client_urls = config.advertised_client_urls(web.client_urls)
+            engine.background_tasks.release_of = network.release_of
+            engine.background_tasks.client_urls = config.advertised_client_urls(web.client_urls)
             monitor = Monitor(self._clock)
             runner = Runner(
                 engine,

@@ -39,10 +39,8 @@ if TYPE_CHECKING:
     from recipes.config.reports import ConfigRefusal
     from recipes.config.schema import SchemaReport
     from recipes.config.store import ConfigStore
-    from recipes.consumer import Consumer
     from recipes.counter import Counter
     from recipes.cron import Cron, Fire
-    from recipes.deadletters import DeadLetter
     from recipes.discovery import Discovery, InstanceChange
     from recipes.doublebarrier import DoubleBarrier, Participation
     from recipes.election import Election, Leader, Leadership
@@ -71,15 +69,17 @@ if TYPE_CHECKING:
     )
     from recipes.group import Group, GroupView, Member, MemberChange, MemberChanges, Membership
     from recipes.groupsubscriber import Delivery, GroupSubscriber
+    from recipes.groupsubscriber.deadletters import DeadLetter
     from recipes.idsequence import IdSequence
     from recipes.instance import Instance, Status
-    from recipes.job import Job, QueueItem
     from recipes.latch import CountDownLatch
     from recipes.lock import HeldLock, Lock
     from recipes.multilock import HeldLocks, MultiLock
     from recipes.once import Once
     from recipes.partitioner import Partition, Partitioner
     from recipes.queue import Queue, QueueStats
+    from recipes.queue.consumer import Consumer
+    from recipes.queue.job import Job, QueueItem
     from recipes.ratelimiter import RateLimiter
     from recipes.registration import Registration, RegistrationState
     from recipes.registry import Registry
@@ -223,12 +223,12 @@ _MODULES = {
     "ConfigRefusal": "recipes.config.reports",
     "ConfigStore": "recipes.config.store",
     "ConfigVersion": "recipes.config.records",
-    "Consumer": "recipes.consumer",
+    "Consumer": "recipes.queue.consumer",
     "CountDownLatch": "recipes.latch",
     "Counter": "recipes.counter",
     "CreateRevision": "recipes.client.txn",
     "Cron": "recipes.cron",
-    "DeadLetter": "recipes.deadletters",
+    "DeadLetter": "recipes.groupsubscriber.deadletters",
     "DeadlineExceededError": "recipes.errors",
     "Delete": "recipes.client.txn",
     "DeleteResult": "recipes.client.types",
@@ -250,7 +250,7 @@ _MODULES = {
     "IdSequence": "recipes.idsequence",
     "Instance": "recipes.instance",
     "InstanceChange": "recipes.discovery",
-    "Job": "recipes.job",
+    "Job": "recipes.queue.job",
     "KeyValue": "recipes.client.types",
     "Leader": "recipes.election",
     "Leadership": "recipes.election",
@@ -279,7 +279,7 @@ _MODULES = {
     "Put": "recipes.client.txn",
     "PutResult": "recipes.client.types",
     "Queue": "recipes.queue",
-    "QueueItem": "recipes.job",
+    "QueueItem": "recipes.queue.job",
     "QueueStats": "recipes.queue",
     "RWLock": "recipes.rwlock",
     "RangeResult": "recipes.client.types",

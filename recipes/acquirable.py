@@ -14,12 +14,12 @@ from types import TracebackType
 from typing import Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
 
-from recipes._base.acquisition import Acquisition
-from recipes._base.arguments import Within, check_timeout, default_owner
-from recipes._base.callers import current_caller, may_come_back
-from recipes._base.contender import Contender
-from recipes._base.holding import Body, HeldObject, OnLost, check_on_lost
+from recipes._base.arguments import TimeLimit, check_timeout, default_owner
 from recipes._base.lifecycle import any_thread
+from recipes._parts.acquisition import Acquisition
+from recipes._parts.callers import current_caller, may_come_back
+from recipes._parts.contender import Contender
+from recipes._parts.holding import Body, HeldObject, OnLost, check_on_lost
 from recipes.client.client import Client
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.keys import to_text
@@ -181,7 +181,7 @@ class Acquirable(Generic[H]):
         try:
             if timeout is None:
                 return await self._acquire(who, acquisition, None)
-            async with Within(timeout, lambda time: f"{self._what} was not acquired in {time}", AcquireTimeoutError):
+            async with TimeLimit(timeout, lambda time: f"{self._what} was not acquired in {time}", AcquireTimeoutError):
                 return await self._acquire(who, acquisition, timeout)
         except AcquireTimeoutError as error:
             raise AcquireTimeoutError(f"{error}; {await self._why(acquisition.behind)}") from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from recipes._base.arguments import check_client, default_owner
-from recipes._base.wait_until import wait_until
+from recipes._parts.wait_until import wait_until
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Put, Version

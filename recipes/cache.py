@@ -1,6 +1,6 @@
 """Keys kept in memory: current, readable without asking a server; readers can follow what changes.
 
-The cache lists at a revision and follows from there (:mod:`recipes._base.mirror`). Reading it never blocks, also while
+The cache lists at a revision and follows from there (:mod:`recipes._parts.mirror`). Reading it never blocks, also while
 the servers are away; ``stale_seconds`` says how old it may be.
 
 Changes are told as differences: a reader that keeps up sees every change, and one that lags sees, for each key, the
@@ -16,10 +16,10 @@ from datetime import timedelta
 from typing import Literal, Self, TypeAlias
 from weakref import ref
 
-from recipes._base.arguments import Within
+from recipes._base.arguments import TimeLimit
 from recipes._base.functions import ask
-from recipes._base.lifecycle import News, Openable, Reader
-from recipes._base.mirror import Change, Mirror
+from recipes._base.lifecycle import Condition, Openable, Reader
+from recipes._parts.mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.types import KeyValue
@@ -56,7 +56,7 @@ class Changes(Reader):
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self._pending: dict[str, CacheChange] = {}
-        self._news = News(
+        self._condition = Condition(
             "two readers share the same changes, and each would miss some: give each its own cache.changes()"
         )
         self._closed = False
@@ -70,7 +70,7 @@ class Changes(Reader):
             kind: ChangeKind = "removed" if change.kind == "removed" else "added" if previous is None else "changed"
             change = CacheChange(kind, change.item, previous, change.revision)
         self._pending[change.key] = change
-        self._news.tell()
+        self._condition.notify_all()
 
     async def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
         """Return the next difference.
@@ -83,7 +83,7 @@ class Changes(Reader):
             StopAsyncIteration: it was closed, or the cache was.
             ClientError: the servers refused to tell more.
         """
-        async with Within(timeout, lambda time: f"nothing changed below {self._cache.prefix!r} in {time}"):
+        async with TimeLimit(timeout, lambda time: f"nothing changed below {self._cache.prefix!r} in {time}"):
             return await self.__anext__()
 
     async def __anext__(self) -> CacheChange:
@@ -91,7 +91,7 @@ class Changes(Reader):
         while not self._pending:
             if self._closed:
                 raise StopAsyncIteration
-            await self._news.wait()
+            await self._condition.wait()
         return self._pending.pop(next(iter(self._pending)))
 
     def close(self) -> None:
@@ -99,7 +99,7 @@ class Changes(Reader):
         self._closed = True
         self._pending.clear()
         self._cache._readers.discard(ref(self))
-        self._news.tell()
+        self._condition.notify_all()
 
 
 class Cache(Openable):
@@ -124,7 +124,7 @@ class Cache(Openable):
         self._cut = len(client.namespace)
         self._known: dict[str, KeyValue] = {}
         self._readers: set[ref[Changes]] = set()  # weak: a loop over changes() that is left by break closes nothing
-        self._news = News()
+        self._condition = Condition()
         self._mirror = Mirror(client, to_bytes(self.prefix), on_change=self._changed, on_failed=self._failed)
 
     # reading
@@ -175,8 +175,8 @@ class Cache(Openable):
     def changes(self) -> Changes:
         """Return an async iterator of what changes from now on; each reader takes its own, and may just drop it."""
         reader = Changes(self)
-        if self._news.error is not None:
-            reader._news.end(self._news.error)
+        if self._condition.error is not None:
+            reader._condition.end(self._condition.error)
         self._readers.add(ref(reader, self._readers.discard))
         return reader
 
@@ -194,7 +194,7 @@ class Cache(Openable):
             ClientError: the servers refused to tell more.
         """
         self._mirror.wake()
-        await self._news.wait_for(
+        await self._condition.wait_for(
             lambda: ask(condition, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
         )
         return self
@@ -216,7 +216,7 @@ class Cache(Openable):
                 continue
             for reader in self._present_readers():
                 reader._tell(CacheChange(kind, item, previous, change.revision))
-        self._news.tell()
+        self._condition.notify_all()
 
     def _present_readers(self) -> Iterator[Changes]:
         for reference in tuple(self._readers):  # other threads may drop theirs meanwhile
@@ -226,8 +226,8 @@ class Cache(Openable):
 
     def _failed(self, error: ClientError) -> None:
         for reader in self._present_readers():
-            reader._news.end(error)
-        self._news.end(error)
+            reader._condition.end(error)
+        self._condition.end(error)
 
     # life
 

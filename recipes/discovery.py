@@ -1,6 +1,6 @@
 """Finding the instances of a service: a view kept in memory, current, and usable while the servers are away.
 
-The view lists at a revision and follows from there (:mod:`recipes._base.mirror`); reading it never asks a server. A
+The view lists at a revision and follows from there (:mod:`recipes._parts.mirror`); reading it never asks a server. A
 record that cannot be read is left out, logged and counted; the others stay usable. With a file cache the view can be
 opened while no server can be reached: the view has the last known instances then, says how old they are, and catches up
 by itself.
@@ -16,10 +16,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Literal, Self
 
-from recipes._base.filecache import FileCache, Snapshot
 from recipes._base.functions import ask, check_function, tell
-from recipes._base.lifecycle import News, Openable
-from recipes._base.mirror import Change, Mirror
+from recipes._base.lifecycle import Condition, Openable
+from recipes._parts.filecache import FileCache, Snapshot
+from recipes._parts.mirror import Change, Mirror
 from recipes.balancing import Ejection, Outliers, RoundRobin, Strategy
 from recipes.client.client import Client
 from recipes.client.forking import tell_after_fork
@@ -103,7 +103,7 @@ class Discovery(Openable):
         self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
         self._outstanding: dict[str, int] = {}
         self._listeners: list[Listener] = []
-        self._news = News()
+        self._condition = Condition()
         self._mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._failed)
         tell_after_fork(self)
 
@@ -223,7 +223,7 @@ class Discovery(Openable):
             TimeoutError: it did not come true in time.
         """
         holds = condition if condition is not None else _has_available
-        await self._news.wait_for(
+        await self._condition.wait_for(
             lambda: ask(holds, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
         )
         return self
@@ -257,7 +257,7 @@ class Discovery(Openable):
         for happened in told:
             for listener in list(self._listeners):
                 tell(f"service {self.service}: a listener", listener, happened)
-        self._news.tell()
+        self._condition.notify_all()
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:
         try:
@@ -272,7 +272,7 @@ class Discovery(Openable):
 
     def _failed(self, error: ClientError) -> None:
         logger.log(self._mirror.end_level, "service %s: the view does not follow any more: %s", self.service, error)
-        self._news.end(error)
+        self._condition.end(error)
 
     # life
 

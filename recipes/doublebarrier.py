@@ -17,13 +17,13 @@ from types import TracebackType
 from typing import Unpack
 
 from recipes._base.arguments import check_client, in_seconds, whole_number
-from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Body, Held, OnLost
-from recipes._base.in_time import in_a_hurry
-from recipes._base.queue_rules import Admission, group_key
-from recipes._base.wait_until import wait_until
+from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.holding import Body, Held, OnLost
+from recipes._parts.turn_rules import Admission, group_key
+from recipes._parts.wait_until import wait_until
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
+from recipes.client.in_time import in_a_hurry
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import CreateRevision, Delete, Get, Put
 from recipes.errors import DeadlineExceededError, NotHeldError, OutcomeUnknownError, UnavailableError
@@ -75,7 +75,7 @@ class DoubleBarrier:
         timeout: float | timedelta | None = None,
     ) -> None:
         self._client = check_client(client)
-        self._place = _Place(
+        self._place = _Entrance(
             client, name, members, ttl=ttl, session=session, on_lost=on_lost, owner=owner, timeout=timeout
         )
         self._on_lost = on_lost
@@ -172,7 +172,7 @@ class DoubleBarrier:
         return f"DoubleBarrier({self.name!r}, {self.members})"
 
 
-class _Place(Acquirable[Participation]):
+class _Entrance(Acquirable[Participation]):
     """A place at the barrier: acquired when its group begins."""
 
     _WAITED_FOR = "not all members have come"

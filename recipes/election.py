@@ -1,6 +1,6 @@
 """Leader election: a lock with a value that everybody can follow.
 
-Keys and order are those of :mod:`recipes._base.contender`; the key's value is what the candidate proposes. Works
+Keys and order are those of :mod:`recipes._parts.contender`; the key's value is what the candidate proposes. Works
 together with ``etcdctl elect``, Go's ``concurrency.Election`` and the servers' election service on the same name.
 """
 
@@ -14,11 +14,11 @@ from typing import Unpack
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
-from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Held, OnLost
-from recipes._base.lifecycle import News
-from recipes._base.mirror import Change, Mirror
+from recipes._base.lifecycle import Condition
 from recipes._base.models import Storable, to_value
+from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.holding import Held, OnLost
+from recipes._parts.mirror import Change, Mirror
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
@@ -238,8 +238,8 @@ class _Observer:
         self._queue: deque[Leader | None] = deque()
         self._last: Leader | None = None
         self._told = False
-        self._news = News()
-        self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._news.end)
+        self._condition = Condition()
+        self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._condition.end)
 
     def _changed(self, changes: list[Change]) -> None:
         revision = 0
@@ -266,12 +266,12 @@ class _Observer:
             return
         self._told, self._last = True, leader
         self._queue.append(leader)
-        self._news.tell()
+        self._condition.notify_all()
 
     async def next(self) -> Leader | None:
         self.mirror.wake()
         while not self._queue:
-            await self._news.wait()
+            await self._condition.wait()
         return self._queue.popleft()
 
 

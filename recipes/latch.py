@@ -9,9 +9,9 @@ from __future__ import annotations
 from datetime import timedelta
 
 from recipes._base.arguments import check_client, in_seconds, whole_number
-from recipes._base.contender import queue_prefix
-from recipes._base.queue_rules import agree_on_size
-from recipes._base.wait_until import wait_until
+from recipes._parts.contender import queue_prefix
+from recipes._parts.turn_rules import agree_on_size
+from recipes._parts.wait_until import wait_until
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.txn import Put

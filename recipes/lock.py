@@ -1,7 +1,7 @@
 """A lock for tasks, processes and machines; first come, first served.
 
-Keys: ``<name>/<lease hex>-<unique id>``, the holder being the one created first (:mod:`recipes._base.contender`). Works
-together with ``etcdctl lock``, Go's ``concurrency.Mutex`` and the servers' lock service on the same name.
+Keys: ``<name>/<lease hex>-<unique id>``, the holder being the one created first (:mod:`recipes._parts.contender`).
+Works together with ``etcdctl lock``, Go's ``concurrency.Mutex`` and the servers' lock service on the same name.
 
 No distributed lock can exclude a holder that was paused beyond its session: put ``held.guard()`` or the
 fencing token into what it writes.
@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from recipes._base.arguments import check_client
-from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Held, OnLost
+from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.holding import Held, OnLost
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

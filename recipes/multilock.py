@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 
 from recipes._base.arguments import check_client
-from recipes._base.contender import Contender
-from recipes._base.holding import OnLost
 from recipes._base.lifecycle import any_thread
+from recipes._parts.contender import Contender
+from recipes._parts.holding import OnLost
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

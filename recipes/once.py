@@ -22,10 +22,10 @@ from datetime import timedelta
 from types import TracebackType
 
 from recipes._base.arguments import default_owner, plain_name
-from recipes._base.expiry import Expiry
-from recipes._base.in_time import closing, opening
-from recipes._base.safe_writes import finish
+from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
+from recipes.client.in_time import closing, opening
+from recipes.client.safe_writes import shielded
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import (
@@ -159,7 +159,7 @@ class Once:
         try:
             return await self._begin()
         except BaseException:
-            await finish(self._take_back())
+            await shielded(self._take_back())
             raise
 
     async def _begin(self) -> bool:
@@ -177,7 +177,7 @@ class Once:
             )
         self._before = item
         self._record = Record("begun", default_owner(), secrets.token_hex(6), "", record.mod_revision)
-        await finish(self._write(self._record))  # so that it can be taken back
+        await shielded(self._write(self._record))  # so that it can be taken back
         return True
 
     async def _write(self, record: Record) -> None:
@@ -258,7 +258,7 @@ class Once:
         self.mine = False
         try:
             if error is None:
-                await opening(self._client, finish(self._write(self._next("done", self._record.text))))
+                await opening(self._client, shielded(self._write(self._next("done", self._record.text))))
             else:
                 failed = self._next("failed", f"{type(error).__name__}: {error}")
                 await closing(self._client, self._write(failed))

@@ -14,13 +14,13 @@ from pathlib import Path
 from types import MappingProxyType
 
 from recipes._base.arguments import duration
-from recipes._base.healthcheck import Check
 from recipes.balancing import Ejection, Strategy
 from recipes.client.client import Client
 from recipes.discovery import Discovery
 from recipes.formats import Format, FormatName, SkyDns, format_of
 from recipes.instance import Instance, Status
 from recipes.registration import ID_BYTES, Registration
+from recipes.registration.healthcheck import Check
 from recipes.session import check_ttl
 
 

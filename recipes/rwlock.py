@@ -12,9 +12,9 @@ from typing import Unpack
 from weakref import WeakSet
 
 from recipes._base.arguments import check_client
-from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import OnLost
-from recipes._base.queue_rules import Exclusive
+from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.holding import OnLost
+from recipes._parts.turn_rules import Exclusive
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

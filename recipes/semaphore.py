@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from recipes._base.arguments import check_client, whole_number
-from recipes._base.contender import Contender, queue_prefix
-from recipes._base.holding import Held, OnLost
-from recipes._base.queue_rules import Permits
+from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.holding import Held, OnLost
+from recipes._parts.turn_rules import Permits
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

@@ -27,14 +27,14 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import check_client, duration, whole_seconds
 from recipes._base.functions import check_function, tell
-from recipes._base.in_time import closing, opening
 from recipes._base.lifecycle import Openable, any_thread
-from recipes._base.safe_writes import finish
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import LeaseClock, SessionState, now
 from recipes.client.forking import tell_after_fork
+from recipes.client.in_time import closing, opening
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
+from recipes.client.safe_writes import shielded
 from recipes.client.types import unnamed_leases
 from recipes.errors import (
     ClientError,
@@ -261,7 +261,7 @@ class Session(Openable):
 
     async def _open(self, timeout: float) -> None:
         try:
-            await finish(self._grant(timeout))
+            await shielded(self._grant(timeout))
         except BaseException:
             await self.close()
             raise

@@ -20,7 +20,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, NoReturn, Self, TypeAlias, overload
 
 from kvserver.proto.conventions import prefix_end
-from recipes._base.arguments import Within
+from recipes._base.arguments import TimeLimit
 from recipes._base.functions import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.models import Model, parse_model
@@ -246,7 +246,7 @@ class Subscriber(Reader):
             TimeoutError: there was none in time; the subscription goes on.
             ForkedError: the subscription was opened before the fork.
         """
-        async with Within(timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}"):
+        async with TimeLimit(timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}"):
             return await self.__anext__()
 
     async def __anext__(self) -> Message | Resync:

@@ -7,7 +7,7 @@ Keys, below the client's namespace:
 ``topics.floor/<topic>``     the highest offset that was trimmed
 ``topics.buckets/<topic>/``  time buckets, see below
 ``topics.groups/<topic>/``   how far consumer groups are: :mod:`recipes.groupsubscriber`
-``topics.dead/<topic>/``     messages that a consumer group gave up: :mod:`recipes.deadletters`
+``topics.dead/<topic>/``     messages that a consumer group gave up: :mod:`recipes.groupsubscriber.deadletters`
 ===========================  ===================================================================================
 
 A message's offset is its mod revision, so all subscribers see one total order, and an offset is all that a subscriber
@@ -42,10 +42,10 @@ from hashlib import blake2b
 
 from recipes._base.arguments import duration, plain_name, whole_number
 from recipes._base.models import Storable, to_value
-from recipes._base.safe_writes import commit_once
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.forking import tell_after_fork
+from recipes.client.safe_writes import commit_once
 from recipes.client.txn import Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError, UnavailableError

@@ -1,11 +1,11 @@
 """WatchableStore: a store and those who watch it.
 
-Every watcher has a next revision (``Watcher.next_revision``): the first revision whose events it has not been given. A
-watcher is *synced* when its next revision lies above the revision that was last announced, else *unsynced*. Synced
-watchers stand in an index by key and range; :meth:`WatchableStore.flush` announces to them what was written since the
-last flush. Unsynced watchers catch up from the revision log, in :meth:`WatchableStore.sync_unsynced`. Both go in steps
-that count what they cost (``events.Budget``): one revision may have changed very many keys, and very many watchers may
-want the same large events.
+Every watcher has a next revision (``StoreWatcher.next_revision``): the first revision whose events it has not been
+given. A watcher is *synced* when its next revision lies above the revision that was last announced, else *unsynced*.
+Synced watchers stand in an index by key and range; :meth:`WatchableStore.flush` announces to them what was written
+since the last flush. Unsynced watchers catch up from the revision log, in :meth:`WatchableStore.sync_unsynced`. Both go
+in steps that count what they cost (``events.Budget``): one revision may have changed very many keys, and very many
+watchers may want the same large events.
 
 ::
 
@@ -112,7 +112,7 @@ class WatchSink(Protocol):
         """Learn that everything up to ``revision`` was delivered; id -1 stands for every watcher of the stream."""
 
 
-class Watcher:
+class StoreWatcher:
     """One watcher with its range and next revision. Hot: touched at every delivery (benchmark ``watch fan-out``)."""
 
     __slots__ = ("end", "idle", "key", "next_revision", "progress", "stream", "synced", "variant", "watch_id")
@@ -150,7 +150,7 @@ class WatchStream:
         self.sink = sink
         self.deliver = sink.deliver
         self.number = number
-        self.watchers: dict[int, Watcher] = {}
+        self.watchers: dict[int, StoreWatcher] = {}
         self.held = False
         self.ticking = False
         self._next_id = 0
@@ -203,7 +203,7 @@ class WatchStream:
             variant |= NO_DELETE
         watchable = self._watchable
         next_revision = start_revision or watchable.store.revision + 1
-        watcher = Watcher(self, watch_id, start, end, next_revision, variant)
+        watcher = StoreWatcher(self, watch_id, start, end, next_revision, variant)
         watcher.progress = progress_notify
         self.watchers[watch_id] = watcher
         if next_revision > watchable.announced:
@@ -278,9 +278,9 @@ class WatchableStore:
         self.progress_interval_ticks = progress_interval_ticks
         self.wake: Callable[[], None] = _no_wake
         """Called when there is something for :meth:`sync_unsynced` that no flush or sync brought about."""
-        self._synced: WatcherIndex[Watcher] = WatcherIndex()
-        self._unsynced: dict[Watcher, None] = {}
-        self._held: dict[Watcher, None] = {}
+        self._synced: WatcherIndex[StoreWatcher] = WatcherIndex()
+        self._unsynced: dict[StoreWatcher, None] = {}
+        self._held: dict[StoreWatcher, None] = {}
         self._next_stream = 0
         self._ticks = 0
         self._due: list[tuple[int, int]] = []
@@ -317,19 +317,19 @@ class WatchableStore:
 
     # -- the sets -----------------------------------------------------------------------------------------------------
 
-    def make_synced(self, watcher: Watcher) -> None:
+    def make_synced(self, watcher: StoreWatcher) -> None:
         """Let a watcher get what is announced from now on."""
         watcher.synced = True
         self._synced.add(watcher)
 
-    def make_unsynced(self, watcher: Watcher) -> None:
+    def make_unsynced(self, watcher: StoreWatcher) -> None:
         """Let a watcher catch up from the log."""
         if watcher.synced:
             watcher.synced = False
             self._synced.remove(watcher)
         (self._held if watcher.stream.held else self._unsynced)[watcher] = None
 
-    def forget(self, watcher: Watcher) -> None:
+    def forget(self, watcher: StoreWatcher) -> None:
         """Drop a watcher."""
         if watcher.synced:
             watcher.synced = False
@@ -354,13 +354,13 @@ class WatchableStore:
                 del self._held[watcher]
                 self._unsynced[watcher] = None
 
-    def closed(self, stream: WatchStream, watchers: dict[int, Watcher]) -> None:
+    def closed(self, stream: WatchStream, watchers: dict[int, StoreWatcher]) -> None:
         """Take note that a stream has ended; its watchers are forgotten."""
         self.streams.pop(stream.number, None)
         self._begin(self._forget_all(watchers))
         self.wake()
 
-    def _forget_all(self, watchers: dict[int, Watcher]) -> Generator[None, None, None]:
+    def _forget_all(self, watchers: dict[int, StoreWatcher]) -> Generator[None, None, None]:
         while watchers:
             if self._budget.left <= 0:
                 yield
@@ -446,7 +446,7 @@ class WatchableStore:
         self._budget.left = STEP_COST
         self._announced_before = self.announced
         first = self.announced + 1
-        touched: dict[Group[Watcher], None] = {}
+        touched: dict[Group[StoreWatcher], None] = {}
         find = index.find
         budget = FLUSH_MATCHES_MAX
         for revision, entry in store.log.items(first, last + 1):
@@ -481,7 +481,7 @@ class WatchableStore:
 
     def _announce_large(self, revision: int, entry: tuple[bytes | None, ...]) -> Generator[None, None, None]:
         """Announce a revision with very many changes: who watches them is found a slice a step."""
-        touched: dict[Group[Watcher], None] = {}
+        touched: dict[Group[StoreWatcher], None] = {}
         budget = self._budget
         for start in range(0, len(entry), FEW_RECORDS):
             if budget.left <= 0:
@@ -497,7 +497,7 @@ class WatchableStore:
                 touched[group] = None
         yield from self._announce(touched)
 
-    def _announce(self, touched: dict[Group[Watcher], None]) -> Generator[None, None, None]:
+    def _announce(self, touched: dict[Group[StoreWatcher], None]) -> Generator[None, None, None]:
         """Deliver what groups collected.
 
         Between two steps watchers may come and go. Who comes is not owed anything of this: its next revision is a later
@@ -509,7 +509,7 @@ class WatchableStore:
             group.revisions, group.records = [], []
             for variant, members in list(group.watchers.items()):
                 budget.left -= GROUP_COST
-                watchers: list[Watcher] = []
+                watchers: list[StoreWatcher] = []
                 for portion in self._composer.portions(revisions, records, variant):
                     if portion is None:
                         yield
@@ -538,7 +538,7 @@ class WatchableStore:
             del revisions[-LONG:], records[-LONG:]
             yield
 
-    def _announce_to(self, watchers: list[Watcher], portion: Portion) -> None:
+    def _announce_to(self, watchers: list[StoreWatcher], portion: Portion) -> None:
         """Deliver to watchers of one group and variant, to those of one stream together.
 
         Hot: one pass of the loop a watcher (benchmark ``watch fan-out``).
@@ -577,7 +577,7 @@ class WatchableStore:
                 self.make_unsynced(watcher)
 
     @staticmethod
-    def _deliver(watcher: Watcher, revision: int, events: list[bytes]) -> bool:
+    def _deliver(watcher: StoreWatcher, revision: int, events: list[bytes]) -> bool:
         stream = watcher.stream
         if stream.held:
             return False
@@ -631,7 +631,7 @@ class WatchableStore:
         if not chosen:
             return
         budget = self._budget
-        index: WatcherIndex[Watcher] = WatcherIndex()
+        index: WatcherIndex[StoreWatcher] = WatcherIndex()
         for watcher in chosen:
             index.add(watcher)
             budget.left -= WATCHER_COST
@@ -687,7 +687,7 @@ class WatchableStore:
             else:
                 stretch.reached = until
 
-    def _bring_to(self, watcher: Watcher, reached: int, portions: list[Portion]) -> bool:
+    def _bring_to(self, watcher: StoreWatcher, reached: int, portions: list[Portion]) -> bool:
         """Deliver to an unsynced watcher what it lacks of events up to a revision, and note how far it has come.
 
         Returns:
@@ -718,13 +718,13 @@ class WatchableStore:
             self._unsynced[watcher] = None  # behind the others: all get their turn
         return True
 
-    def _choose(self) -> Generator[None, None, list[Watcher]]:
+    def _choose(self) -> Generator[None, None, list[StoreWatcher]]:
         """Choose watchers that catch up together: the first in turn, and those about as far behind.
 
         Those whose next revision is compacted are cancelled.
         """
         budget = self._budget
-        chosen: list[Watcher] = []
+        chosen: list[StoreWatcher] = []
         low = 0
         for watcher in list(islice(self._unsynced, 2 * SYNC_WATCHERS)):
             if budget.left <= 0:
@@ -754,7 +754,7 @@ class WatchableStore:
             if watcher in self._held:
                 self._cancel_overtaken(watcher)
 
-    def _cancel_overtaken(self, watcher: Watcher) -> bool:
+    def _cancel_overtaken(self, watcher: StoreWatcher) -> bool:
         """Cancel an unsynced watcher if its next revision is compacted; return whether it is."""
         compacted = self.store.compact_revision
         if watcher.next_revision >= compacted:
@@ -818,13 +818,13 @@ class _Stretch:
 
     __slots__ = ("index", "reached", "room")
 
-    def __init__(self, index: WatcherIndex[Watcher], first: int) -> None:
+    def __init__(self, index: WatcherIndex[StoreWatcher], first: int) -> None:
         self.index = index
         self.reached = first - 1
         self.room = SYNC_MATCHES
 
 
-def _next_revision(watcher: Watcher) -> int:
+def _next_revision(watcher: StoreWatcher) -> int:
     return watcher.next_revision
 
 

@@ -610,7 +610,7 @@ class NodeService:
             else:
                 done(error)
 
-        self._engine.duties.await_users(known)
+        self._engine.background_tasks.await_users(known)
 
     def log_in(self, user: str, digest: bytes, revision: int, done: Done) -> None:
         """Have a token count for a user whose password was right.

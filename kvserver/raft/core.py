@@ -57,7 +57,7 @@ from kvserver.raft.messages import (
 )
 from kvserver.raft.quorum import VoteResult, joint_index, joint_vote
 from kvserver.raft.reads import ReadRounds
-from kvserver.raft.tracker import Progress, ProgressState
+from kvserver.raft.tracker import FollowerProgress, ProgressState
 
 
 class Raft:
@@ -82,7 +82,7 @@ class Raft:
         """While leading: to whom leadership is being handed over."""
 
         self._logger = config.logger
-        self._progress: dict[int, Progress] = {}
+        self._progress: dict[int, FollowerProgress] = {}
         self._peers: list[int] = []
         self._votes: dict[int, bool] = {}
         self._reads = ReadRounds()
@@ -368,7 +368,7 @@ class Raft:
         self._appends_due = False
         last = self.log.last
         for member, progress in self._progress.items():
-            fresh = Progress(0, last + 1, is_learner=progress.is_learner)
+            fresh = FollowerProgress(0, last + 1, is_learner=progress.is_learner)
             if member == self.id:
                 fresh.match = self.log.stable
                 fresh.recent_active = True
@@ -674,7 +674,7 @@ class Raft:
             ) and self._send_append(member, progress):
                 pass
 
-    def _send_append(self, member: int, progress: Progress) -> bool:
+    def _send_append(self, member: int, progress: FollowerProgress) -> bool:
         """Send one append, or a snapshot, to a member that lacks something, if its window is open; tell whether."""
         config = self.config
         log = self.log
@@ -705,7 +705,7 @@ class Raft:
         progress.sent_commit = log.commit
         return True
 
-    def _send_snapshot(self, member: int, progress: Progress) -> bool:
+    def _send_snapshot(self, member: int, progress: FollowerProgress) -> bool:
         log = self.log
         if not progress.recent_active:
             return False  # nobody there to receive it
@@ -754,7 +754,7 @@ class Raft:
         if message.from_id == self.lead_transferee and progress.match == log.last:
             self._send_timeout_now(message.from_id)
 
-    def _leaders_view(self, message: Message) -> Progress | None:
+    def _leaders_view(self, message: Message) -> FollowerProgress | None:
         """Return the progress of the sender of an answer, if this member leads and the sender is a member."""
         if self.role is not Role.LEADER:
             return None
@@ -960,7 +960,7 @@ class Raft:
         for member in members:
             one = known.get(member)
             if one is None:
-                one = Progress(0, self.log.last + 1, is_learner=False)
+                one = FollowerProgress(0, self.log.last + 1, is_learner=False)
                 # Counted as heard of, so that a leader does not step down before the new member could answer.
                 one.recent_active = True
                 if member == self.id:

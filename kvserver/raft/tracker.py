@@ -26,7 +26,7 @@ class ProgressState(IntEnum):
     SNAPSHOT = 2
 
 
-class Progress:
+class FollowerProgress:
     """One member, as its leader sees it.
 
     Attributes:

@@ -1,1 +1,1 @@
-"""What several recipes are made of; nothing here is for users of the library."""
+"""What the client and the recipes both stand on. Nothing here needs a client, and nothing is for users."""

@@ -161,8 +161,8 @@ def check_timeout(timeout: float | timedelta | None) -> float | None:
     return None if timeout is None else duration("timeout", timeout)
 
 
-class Within:
-    """Limits the body's time: ``async with Within(timeout, lambda time: f"nothing came in {time}"):``.
+class TimeLimit:
+    """Limits the body's time: ``async with TimeLimit(timeout, lambda time: f"nothing came in {time}"):``.
 
     Timeouts that the body itself raises, such as the deadline of a call, pass through.
 

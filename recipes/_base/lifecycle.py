@@ -1,7 +1,7 @@
 """The life of what the recipes make: opening and closing it, reading it until it is closed, waiting for news of it.
 
-:class:`Openable` and :class:`Reader` are the two kinds of ``async with``; :class:`News` wakes tasks that wait for a
-change in this process. :func:`any_thread` marks what may be asked from any thread at any moment.
+:class:`Openable` and :class:`Reader` are the two kinds of ``async with``; :class:`Condition` wakes tasks that wait for
+a change in this process. :func:`any_thread` marks what may be asked from any thread at any moment.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import ParamSpec, Self, TypeVar
 
-from recipes._base.arguments import Within
+from recipes._base.arguments import TimeLimit
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -67,11 +67,11 @@ class Reader:
         self.close()
 
 
-class News:
+class Condition:
     """Wakes all that wait. Nothing is kept: whoever waits has looked just before, with no ``await`` in between. ::
 
         while not condition():
-            await news.wait()
+            await condition.wait()
 
     Args:
         crowded: What to tell a second task that waits at the same time; any number may when it is empty.
@@ -89,7 +89,7 @@ class News:
         self._waiters: set[asyncio.Future[None]] = set()
 
     async def wait(self) -> None:
-        """Wait for the next :meth:`tell`.
+        """Wait for the next :meth:`notify_all`.
 
         Raises:
             Exception: what :meth:`end` was given.
@@ -121,11 +121,11 @@ class News:
             WaitTimeoutError: it did not come true in time.
             Exception: what :meth:`end` was given.
         """
-        async with Within(timeout, sentence):
+        async with TimeLimit(timeout, sentence):
             while not condition():
                 await self.wait()
 
-    def tell(self) -> None:
+    def notify_all(self) -> None:
         """Wake all that wait now."""
         self._forget_the_parents()
         for waiter in self._waiters:
@@ -141,4 +141,4 @@ class News:
     def end(self, error: Exception) -> None:
         """Tell that there will be no more news: raise ``error`` in all that wait, now and later."""
         self.error = error
-        self.tell()
+        self.notify_all()

@@ -31,7 +31,7 @@ from recipes.client.background import background_loop, on_background_thread
 from recipes.client.backoff import pause_seconds
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
-from recipes.client.lookout import Lookout
+from recipes.client.healthcheck import ServerHealthCheck
 from recipes.client.loop_end import sweep_at_end
 from recipes.client.pool import Pool
 from recipes.client.refusals import missing_right
@@ -75,10 +75,10 @@ class Channel:
         "_closed",
         "_connecting",
         "_connection",
+        "_health_check",
         "_in_background",
         "_last_failure",
         "_local_metadata",
-        "_lookout",
         "_loop",
         "_metadata",
         "_pool",
@@ -112,7 +112,7 @@ class Channel:
         self._rounds_failed = 0
         self._last_failure = ""
         self._pool = Pool(self.config, self._rng, self._prepare)
-        self._lookout = Lookout(self._elsewhere, lambda: self._metadata, self._leave, self._fell_silent)
+        self._health_check = ServerHealthCheck(self._elsewhere, lambda: self._metadata, self._leave, self._fell_silent)
         self._set_token(self.config.token)
 
     def after_fork(self) -> None:
@@ -395,7 +395,7 @@ class Channel:
             self._last_failure = ""
             self._connection = connection
             if self._several:
-                self._lookout.follow(connection)
+                self._health_check.follow(connection)
             return connection
         finally:
             self._connecting = None
@@ -408,7 +408,7 @@ class Channel:
         if self._connection is connection:
             logger.info("leaving %s: %s", self.connected_to, reason)
             self._connection = None
-            self._lookout.stop()
+            self._health_check.stop()
         self._pool.leave(connection, silent=silent)
 
     def _fell_silent(self, connection: GrpcConnection) -> None:
@@ -430,7 +430,7 @@ class Channel:
             return
         self._closed = True
         self._connection = None
-        await self._lookout.close()
+        await self._health_check.close()
         for task in (self._connecting, self._authenticating):
             if task is not None:
                 task.cancel()

@@ -15,8 +15,8 @@ from typing import Self
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
-from recipes._base.arguments import Within
-from recipes._base.lifecycle import News, Reader
+from recipes._base.arguments import TimeLimit
+from recipes._base.lifecycle import Condition, Reader
 from recipes.client.types import WatchEvent
 from recipes.client.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError, ForkedError, RecipeError
@@ -45,11 +45,11 @@ class _Queue(WatchSink):
         "_bytes",
         "_hub",
         "_subscription",
+        "condition",
         "error",
         "events",
         "interrupted",
         "loop",
-        "news",
         "started_at",
         "stopped",
     )
@@ -64,7 +64,7 @@ class _Queue(WatchSink):
         self.stopped = False
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
         self._subscription: Subscription | None = None
-        self.news = News(
+        self.condition = Condition(
             "two readers share one watcher, and each would miss events: give each its own client.watch(...)"
         )
 
@@ -73,7 +73,7 @@ class _Queue(WatchSink):
 
     def on_started(self, revision: int) -> None:
         self.started_at = revision
-        self.news.tell()
+        self.condition.notify_all()
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         self.events.extend(events)
@@ -81,7 +81,7 @@ class _Queue(WatchSink):
         full = len(self.events) >= QUEUE_EVENTS_MAX or self._bytes >= QUEUE_BYTES_MAX
         if (full or self._hub.unread_bytes >= UNREAD_BYTES_MAX) and self._subscription is not None:
             self._subscription.pause()
-        self.news.tell()
+        self.condition.notify_all()
 
     def _count(self, change: int) -> None:
         self._bytes += change
@@ -95,7 +95,7 @@ class _Queue(WatchSink):
 
     def on_failed(self, error: ClientError) -> None:
         self.error = error
-        self.news.tell()
+        self.condition.notify_all()
 
     def on_forked(self) -> None:
         self.error = ForkedError("the watch was opened before the fork: open a new one in this process")
@@ -121,7 +121,7 @@ class _Queue(WatchSink):
             self._count(-self._bytes)
             if self._subscription is not None:
                 self._subscription.close()
-            self.news.tell()
+            self.condition.notify_all()
 
 
 def _memory_of(event: kv_pb2.Event) -> int:
@@ -160,7 +160,7 @@ class Watcher(Reader):
                 raise queue.error
             if queue.stopped:
                 raise ClientError(Code.CANCELLED, "the watch was closed before it had begun")
-            await queue.news.wait()
+            await queue.condition.wait()
         return queue.started_at
 
     @property
@@ -182,7 +182,7 @@ class Watcher(Reader):
         """
         if timeout is None or self._queue.events:
             return await self.__anext__()
-        async with Within(timeout, lambda time: f"no event in {time}"):
+        async with TimeLimit(timeout, lambda time: f"no event in {time}"):
             return await self.__anext__()
 
     async def __anext__(self) -> WatchEvent:
@@ -192,7 +192,7 @@ class Watcher(Reader):
                 raise queue.error
             if queue.stopped:
                 raise StopAsyncIteration
-            await queue.news.wait()
+            await queue.condition.wait()
         return WatchEvent(queue.pop(), self._cut)
 
     def rest(self, revision: int) -> list[WatchEvent]:

@@ -27,15 +27,15 @@ from typing import Generic, Literal, Self
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import duration
-from recipes._base.filecache import FileCache, Snapshot, State
 from recipes._base.functions import tell
-from recipes._base.lifecycle import News, Openable
-from recipes._base.mirror import Change, Mirror
-from recipes._base.safe_writes import finish
+from recipes._base.lifecycle import Condition, Openable
+from recipes._parts.filecache import FileCache, Snapshot, State
+from recipes._parts.mirror import Change, Mirror
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.keys import to_bytes, to_text
+from recipes.client.safe_writes import shielded
 from recipes.client.txn import Compare, ModRevision
 from recipes.config.binding import Binding, Model, raw_of
 from recipes.config.callbacks import Callbacks
@@ -97,7 +97,7 @@ class Follower(Openable, Generic[Model]):
         self._began_without_servers = False
         self._callbacks: Callbacks[Model] = Callbacks(key)
         self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
-        self._news = News()
+        self._condition = Condition()
         self._burst_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -198,7 +198,7 @@ class Follower(Openable, Generic[Model]):
                     self._tasks.append(asyncio.get_running_loop().create_task(self._improve()))
             if self._mirror.revision:
                 self._began_without_servers = False
-        self._news.tell()
+        self._condition.notify_all()
 
     def _apply_release(self) -> bool:
         """Use the staged release if there is a valid one for this instance; return whether that was so."""
@@ -230,7 +230,7 @@ class Follower(Openable, Generic[Model]):
     async def _improve(self) -> None:
         """Take a newer version than the one with which the program began while no server could be reached."""
         await self._fall_back()
-        self._news.tell()
+        self._condition.notify_all()
 
     async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
         """Return the newest valid version that the history or the cache has, None when they have none.
@@ -392,7 +392,7 @@ class Follower(Openable, Generic[Model]):
                     raise
                 self._refuse(error, self._unchanged(error.mod_revision))
         except BaseException:
-            await finish(self._stop())
+            await shielded(self._stop())
             raise
         self._start_tasks()
         return self
@@ -420,7 +420,7 @@ class Follower(Openable, Generic[Model]):
         """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
         if self._timer is not None:
             self._timer.cancel()
-        await finish(self._stop())
+        await shielded(self._stop())
 
     async def _stop(self) -> None:
         await self._release.close()

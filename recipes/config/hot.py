@@ -159,7 +159,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         return self.last_error
 
     async def _wait(self, holds: Callable[[], bool], timeout: float | timedelta | None) -> None:
-        await self._news.wait_for(
+        await self._condition.wait_for(
             holds, timeout, lambda time: f"configuration {self._key}: the condition did not come true in {time}"
         )
 

@@ -17,7 +17,7 @@ from functools import partial
 
 import orjson
 
-from recipes._base.lifecycle import News
+from recipes._base.lifecycle import Condition
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Put
@@ -80,7 +80,7 @@ class Reports:
         self._instance = instance
         self._schema = schema
         self._refused: tuple[ConfigRefusal, Compare] | None = None
-        self._news = News()
+        self._condition = Condition()
 
     def refuse(self, version: int, reason: str, unchanged: Compare) -> None:
         """Have it told that this instance refused a version.
@@ -91,7 +91,7 @@ class Reports:
             unchanged: Holds as long as that version is there.
         """
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC)), unchanged
-        self._news.tell()
+        self._condition.notify_all()
 
     async def run(self) -> None:
         """Tell, for ever."""
@@ -99,7 +99,7 @@ class Reports:
             await self._persist(lambda: self._store_schema(dict(self._schema or {})))
         while True:
             while self._refused is None:
-                await self._news.wait()
+                await self._condition.wait()
             (refusal, unchanged), self._refused = self._refused, None
             await self._persist(partial(self._store_refusal, refusal, unchanged))
 

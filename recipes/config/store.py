@@ -2,7 +2,7 @@
 
 All changes compare the version they replace, so that two editors never overwrite each other: the later one gets a
 :class:`~recipes.errors.ConfigConflictError`, reads again, and decides. An answer that gets lost does no harm, the entry
-in the history tells whether the change happened (:mod:`recipes._base.safe_writes`).
+in the history tells whether the change happened (:mod:`recipes.client.safe_writes`).
 
 Keys and values: :mod:`recipes.config`.
 """
@@ -19,7 +19,7 @@ from datetime import UTC, datetime, timedelta
 
 from kvserver.textfile import decode_text
 from recipes._base.models import Storable, to_value
-from recipes._base.safe_writes import commit_once
+from recipes.client.safe_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import raw_of
 from recipes.config.document import write_document

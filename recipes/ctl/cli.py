@@ -11,10 +11,10 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
-from recipes.ctl.commands import Command, UnknownCommandError
-from recipes.ctl.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError
-from recipes.ctl.flags import FlagError
-from recipes.ctl.invocation import Invocation, system_environ, system_streams
+from recipes.ctl.core.commands import Command, UnknownCommandError
+from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError
+from recipes.ctl.core.flags import FlagError
+from recipes.ctl.core.invocation import Invocation, system_environ, system_streams
 from recipes.ctl.tree import build
 
 EXIT_BY_SIGINT = 130
@@ -76,7 +76,7 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
     try:
         words = flags.parse(rest)
     except FlagError as error:
-        from recipes.ctl.usage import usage
+        from recipes.ctl.core.usage import usage
 
         _say(stderr, f"Error: {error}\n{usage(command)}\n")
         return EXIT_ERROR
@@ -111,7 +111,7 @@ def _load(name: str) -> Callable[[Invocation], None]:
 
 
 def _show_help(stdout: BinaryIO, command: Command) -> None:
-    from recipes.ctl.usage import help_text
+    from recipes.ctl.core.usage import help_text
 
     stdout.write(help_text(command).encode())
     stdout.flush()
@@ -128,7 +128,7 @@ def help_command(invocation: Invocation) -> None:
     try:
         command, _ = root.find(invocation.words)
     except UnknownCommandError:
-        from recipes.ctl.usage import usage
+        from recipes.ctl.core.usage import usage
 
         topics = " ".join(f"`{word}`" for word in invocation.words)
         invocation.complain(f"Unknown help topic [{topics}]\n{usage(root).rstrip()}")
@@ -138,7 +138,7 @@ def help_command(invocation: Invocation) -> None:
 
 def options_command(invocation: Invocation) -> None:
     """``options``: the flags that every command takes."""
-    from recipes.ctl.usage import flag_lines
+    from recipes.ctl.core.usage import flag_lines
 
     invocation.line("The following options can be passed to any command:\n")
     for line in flag_lines(sorted(invocation.command.root.shared, key=lambda flag: flag.name)):

@@ -6,9 +6,9 @@ imports no command.
 
 from __future__ import annotations
 
-from recipes.ctl.commands import Command
-from recipes.ctl.flags import DURATION, Flag
-from recipes.ctl.recipe_tree import RECIPES, grant_recipe, recipe_commands
+from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands
+from recipes.ctl.core.commands import Command
+from recipes.ctl.core.flags import DURATION, Flag
 
 SECOND = 10**9
 
@@ -107,7 +107,7 @@ def get_command() -> Command:
     return Command(
         "get [options] <key> [range_end]",
         "Gets the key or a range of keys",
-        "recipes.ctl.get:run",
+        "recipes.ctl.etcdctl.get:run",
         flags=(
             Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),
             Flag("order", "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
@@ -134,7 +134,7 @@ def put_command() -> Command:
     return Command(
         "put [options] <key> <value> (<value> can also be given from stdin)",
         "Puts the given key into the store",
-        "recipes.ctl.put:run",
+        "recipes.ctl.etcdctl.put:run",
         long=_PUT_LONG,
         flags=(
             Flag("lease", "0", "lease ID (in hexadecimal) to attach to the key"),
@@ -151,7 +151,7 @@ def del_command() -> Command:
     return Command(
         "del [options] <key> [range_end]",
         "Removes the specified key or range of keys [key, range_end)",
-        "recipes.ctl.delete:run",
+        "recipes.ctl.etcdctl.delete:run",
         flags=(
             Flag("prefix", False, "delete keys with matching prefix"),
             Flag("prev-kv", False, "return deleted key-value pairs"),
@@ -167,7 +167,7 @@ def watch_command() -> Command:
     return Command(
         "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
         "Watches events stream on keys or prefixes",
-        "recipes.ctl.watch:run",
+        "recipes.ctl.etcdctl.watch:run",
         flags=(
             Flag("interactive", False, "Interactive mode", short="i"),
             Flag("prefix", False, "Watch on a prefix if prefix is set"),
@@ -184,19 +184,19 @@ def _lease() -> Command:
         "lease <subcommand>",
         "Lease related commands",
         children=(
-            Command("grant <ttl>", "Creates leases", "recipes.ctl.lease:grant"),
-            Command("revoke <leaseID>", "Revokes leases", "recipes.ctl.lease:revoke"),
+            Command("grant <ttl>", "Creates leases", "recipes.ctl.etcdctl.lease:grant"),
+            Command("revoke <leaseID>", "Revokes leases", "recipes.ctl.etcdctl.lease:revoke"),
             Command(
                 "timetolive <leaseID> [options]",
                 "Get lease information",
-                "recipes.ctl.lease:time_to_live",
+                "recipes.ctl.etcdctl.lease:time_to_live",
                 flags=(Flag("keys", False, "Get keys attached to this lease"),),
             ),
-            Command("list", "List all active leases", "recipes.ctl.lease:list_leases"),
+            Command("list", "List all active leases", "recipes.ctl.etcdctl.lease:list_leases"),
             Command(
                 "keep-alive [options] <leaseID>",
                 "Keeps leases alive (renew)",
-                "recipes.ctl.lease:keep_alive",
+                "recipes.ctl.etcdctl.lease:keep_alive",
                 flags=(Flag("once", False, "Renews the lease once and exits immediately"),),
             ),
         ),
@@ -213,12 +213,12 @@ def _endpoint() -> Command:
             Command(
                 "health",
                 "Checks the healthiness of endpoints specified in `--endpoints` flag",
-                "recipes.ctl.endpoint:health",
+                "recipes.ctl.etcdctl.endpoint:health",
             ),
             Command(
                 "status",
                 "Prints out the status of endpoints specified in `--endpoints` flag",
-                "recipes.ctl.endpoint:status",
+                "recipes.ctl.etcdctl.endpoint:status",
                 long="With --write-out=simple, one line an endpoint: endpoint, ID, version, storage version, "
                 "db size, in use,\npercentage not in use, quota, is leader, is learner, raft term, raft index, raft "
                 "applied index, errors,\ndowngrade target version, downgrade enabled.",
@@ -226,7 +226,7 @@ def _endpoint() -> Command:
             Command(
                 "hashkv",
                 "Prints the KV history hash for each endpoint in --endpoints",
-                "recipes.ctl.endpoint:hash_kv",
+                "recipes.ctl.etcdctl.endpoint:hash_kv",
                 flags=(Flag("rev", 0, "maximum revision to hash (default: latest revision)"),),
             ),
         ),
@@ -242,23 +242,23 @@ def _member() -> Command:
             Command(
                 "add <memberName> [options]",
                 "Adds a member into the cluster",
-                "recipes.ctl.member:add",
+                "recipes.ctl.etcdctl.member:add",
                 flags=(
                     Flag("peer-urls", "", "comma separated peer URLs for the new member."),
                     Flag("learner", False, "indicates if the new member is raft learner"),
                 ),
             ),
-            Command("remove <memberID>", "Removes a member from the cluster", "recipes.ctl.member:remove"),
+            Command("remove <memberID>", "Removes a member from the cluster", "recipes.ctl.etcdctl.member:remove"),
             Command(
                 "update <memberID> [options]",
                 "Updates a member in the cluster",
-                "recipes.ctl.member:update",
+                "recipes.ctl.etcdctl.member:update",
                 flags=(Flag("peer-urls", "", "comma separated peer URLs for the updated member."),),
             ),
             Command(
                 "list",
                 "Lists all members in the cluster",
-                "recipes.ctl.member:list_members",
+                "recipes.ctl.etcdctl.member:list_members",
                 flags=(Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),),
                 long="With --write-out=simple, one line a member: ID, status, name, peer addresses, client addresses, "
                 "is learner.",
@@ -266,7 +266,7 @@ def _member() -> Command:
             Command(
                 "promote <memberID>",
                 "Promotes a non-voting member in the cluster",
-                "recipes.ctl.member:promote",
+                "recipes.ctl.etcdctl.member:promote",
                 long="Makes a learner that has caught up a voting member.",
             ),
         ),
@@ -282,18 +282,18 @@ def _snapshot() -> Command:
             Command(
                 "save <filename>",
                 "Stores an etcd node backend snapshot to a given file",
-                "recipes.ctl.snapshot:save",
+                "recipes.ctl.etcdctl.snapshot:save",
             ),
             Command(
                 "status <filename>",
                 "Gets backend snapshot status of a given file",
-                "recipes.ctl.snapshot_files:status",
+                "recipes.ctl.etcdctl.snapshot_files:status",
                 long="With --write-out=simple: hash, revision, total keys, total size, storage version.",
             ),
             Command(
                 "restore <filename> --data-dir {output dir} [options]",
                 "Restores a snapshot of kvserver or etcd to a data directory of kvserver",
-                "recipes.ctl.snapshot_files:restore",
+                "recipes.ctl.etcdctl.snapshot_files:restore",
                 long=_RESTORE_LONG,
                 flags=(
                     Flag("data-dir", "", "Path to the output data directory"),
@@ -333,7 +333,7 @@ def _snapshot() -> Command:
             Command(
                 "hashkv <filename>",
                 "Prints the KV history hash of a given file",
-                "recipes.ctl.snapshot_files:hash_kv",
+                "recipes.ctl.etcdctl.snapshot_files:hash_kv",
                 flags=(Flag("rev", 0, "maximum revision to hash (default: latest revision)"),),
             ),
         ),
@@ -349,10 +349,12 @@ def _downgrade() -> Command:
             Command(
                 "validate <TARGET_VERSION>",
                 "Validate downgrade capability before starting downgrade",
-                "recipes.ctl.downgrade:validate",
+                "recipes.ctl.etcdctl.downgrade:validate",
             ),
-            Command("enable <TARGET_VERSION>", "Start a downgrade action to cluster", "recipes.ctl.downgrade:enable"),
-            Command("cancel", "Cancel the ongoing downgrade action to cluster", "recipes.ctl.downgrade:cancel"),
+            Command(
+                "enable <TARGET_VERSION>", "Start a downgrade action to cluster", "recipes.ctl.etcdctl.downgrade:enable"
+            ),
+            Command("cancel", "Cancel the ongoing downgrade action to cluster", "recipes.ctl.etcdctl.downgrade:cancel"),
         ),
         group=CLUSTER,
     )
@@ -376,7 +378,7 @@ def _check() -> Command:
             Command(
                 "perf [options]",
                 "Check the performance of the etcd cluster",
-                "recipes.ctl.check:perf",
+                "recipes.ctl.etcdctl.check:perf",
                 flags=flags(
                     "perf",
                     f"The performance check's workload model. {loads}. Different workload models use different "
@@ -386,7 +388,7 @@ def _check() -> Command:
             Command(
                 "datascale [options]",
                 "Check the memory usage of holding data for different workloads on a given server endpoint.",
-                "recipes.ctl.check:datascale",
+                "recipes.ctl.etcdctl.check:datascale",
                 long="Fills the first endpoint with data, tells how much memory that took, and deletes it again.",
                 flags=flags("datascale", f"The datascale check's workload model. {loads}"),
             ),
@@ -399,7 +401,7 @@ def _make_mirror() -> Command:
     return Command(
         "make-mirror [options] <destination>",
         "Makes a mirror at the destination etcd cluster",
-        "recipes.ctl.make_mirror:run",
+        "recipes.ctl.etcdctl.make_mirror:run",
         long=_MIRROR_LONG,
         flags=(
             Flag("prefix", "", "Key-value prefix to mirror"),
@@ -436,9 +438,9 @@ def _auth() -> Command:
         "auth <enable or disable>",
         "Enable or disable authentication",
         children=(
-            Command("enable", "Enables authentication", "recipes.ctl.auth:enable"),
-            Command("disable", "Disables authentication", "recipes.ctl.auth:disable"),
-            Command("status", "Returns authentication status", "recipes.ctl.auth:status"),
+            Command("enable", "Enables authentication", "recipes.ctl.etcdctl.auth:enable"),
+            Command("disable", "Disables authentication", "recipes.ctl.etcdctl.auth:disable"),
+            Command("status", "Returns authentication status", "recipes.ctl.etcdctl.auth:status"),
         ),
         group=AUTHENTICATION,
     )
@@ -452,30 +454,34 @@ def _user() -> Command:
             Command(
                 "add <user name or user:password> [options]",
                 "Adds a new user",
-                "recipes.ctl.user:add",
+                "recipes.ctl.etcdctl.user:add",
                 flags=(
                     Flag("interactive", True, "Read password from stdin instead of interactive terminal"),
                     Flag("new-user-password", "", "Supply password from the command line flag"),
                     Flag("no-password", False, "Create a user without password (CN based auth only)"),
                 ),
             ),
-            Command("delete <user name>", "Deletes a user", "recipes.ctl.user:delete"),
+            Command("delete <user name>", "Deletes a user", "recipes.ctl.etcdctl.user:delete"),
             Command(
                 "get <user name> [options]",
                 "Gets detailed information of a user",
-                "recipes.ctl.user:get",
+                "recipes.ctl.etcdctl.user:get",
                 flags=(Flag("detail", False, "Show permissions of roles granted to the user"),),
             ),
-            Command("list", "Lists all users", "recipes.ctl.user:list_users"),
+            Command("list", "Lists all users", "recipes.ctl.etcdctl.user:list_users"),
             Command(
                 "passwd <user name> [options]",
                 "Changes password of user",
-                "recipes.ctl.user:change_password",
+                "recipes.ctl.etcdctl.user:change_password",
                 flags=(Flag("interactive", True, "If true, read password from stdin instead of interactive terminal"),),
             ),
-            Command("grant-role <user name> <role name>", "Grants a role to a user", "recipes.ctl.user:grant_role"),
             Command(
-                "revoke-role <user name> <role name>", "Revokes a role from a user", "recipes.ctl.user:revoke_role"
+                "grant-role <user name> <role name>", "Grants a role to a user", "recipes.ctl.etcdctl.user:grant_role"
+            ),
+            Command(
+                "revoke-role <user name> <role name>",
+                "Revokes a role from a user",
+                "recipes.ctl.etcdctl.user:revoke_role",
             ),
         ),
         group=AUTHENTICATION,
@@ -497,20 +503,20 @@ def _role() -> Command:
         "role <subcommand>",
         "Role related commands",
         children=(
-            Command("add <role name>", "Adds a new role", "recipes.ctl.role:add"),
-            Command("delete <role name>", "Deletes a role", "recipes.ctl.role:delete"),
-            Command("get <role name>", "Gets detailed information of a role", "recipes.ctl.role:get"),
-            Command("list", "Lists all roles", "recipes.ctl.role:list_roles"),
+            Command("add <role name>", "Adds a new role", "recipes.ctl.etcdctl.role:add"),
+            Command("delete <role name>", "Deletes a role", "recipes.ctl.etcdctl.role:delete"),
+            Command("get <role name>", "Gets detailed information of a role", "recipes.ctl.etcdctl.role:get"),
+            Command("list", "Lists all roles", "recipes.ctl.etcdctl.role:list_roles"),
             Command(
                 "grant-permission [options] <role name> <permission type> <key> [endkey]",
                 "Grants a key to a role",
-                "recipes.ctl.role:grant_permission",
+                "recipes.ctl.etcdctl.role:grant_permission",
                 flags=ranges("grant", "keys"),
             ),
             Command(
                 "revoke-permission <role name> <key> [endkey]",
                 "Revokes a key from a role",
-                "recipes.ctl.role:revoke_permission",
+                "recipes.ctl.etcdctl.role:revoke_permission",
                 flags=ranges("revoke", "keys"),
             ),
             grant_recipe(),
@@ -537,7 +543,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "txn [options]",
                 "Txn processes all the requests in one transaction",
-                "recipes.ctl.txn:run",
+                "recipes.ctl.etcdctl.txn:run",
                 long=_TXN_LONG,
                 flags=(Flag("interactive", False, "Input transaction in interactive mode", short="i"),),
                 group=KEYS,
@@ -545,7 +551,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "compaction [options] <revision>",
                 "Compacts the event history in etcd",
-                "recipes.ctl.compaction:run",
+                "recipes.ctl.etcdctl.compaction:run",
                 flags=(
                     Flag("physical", False, "'true' to wait for compaction to physically remove all old revisions"),
                 ),
@@ -555,15 +561,15 @@ def build(program: str = "kvctl") -> Command:
                 "alarm <subcommand>",
                 "Alarm related commands",
                 children=(
-                    Command("disarm", "Disarms all alarms", "recipes.ctl.alarm:disarm"),
-                    Command("list", "Lists all alarms", "recipes.ctl.alarm:list_alarms"),
+                    Command("disarm", "Disarms all alarms", "recipes.ctl.etcdctl.alarm:disarm"),
+                    Command("list", "Lists all alarms", "recipes.ctl.etcdctl.alarm:list_alarms"),
                 ),
                 group=CLUSTER,
             ),
             Command(
                 "defrag",
                 "Defragments the storage of the etcd members with given endpoints",
-                "recipes.ctl.defrag:run",
+                "recipes.ctl.etcdctl.defrag:run",
                 shared=(_CLUSTER,),
                 flags=(Flag("data-dir", "", "Optional. If present, defragments a data directory not in use by etcd."),),
                 group=CLUSTER,
@@ -572,18 +578,18 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "move-leader <transferee-member-id>",
                 "Transfers leadership to another etcd cluster member.",
-                "recipes.ctl.move_leader:run",
+                "recipes.ctl.etcdctl.move_leader:run",
                 group=CLUSTER,
             ),
             watch_command(),
-            Command("version", f"Prints the version of {program}", "recipes.ctl.version:run", group=UTILITY),
+            Command("version", f"Prints the version of {program}", "recipes.ctl.etcdctl.version:run", group=UTILITY),
             _lease(),
             _member(),
             _snapshot(),
             Command(
                 "lock <lockname> [exec-command arg1 arg2 ...]",
                 "Acquires a named lock",
-                "recipes.ctl.lock:run",
+                "recipes.ctl.etcdctl.lock:run",
                 flags=(
                     Flag("ttl", 10, "timeout for session"),
                     Flag("stop-on-loss", False, "send SIGTERM to the command when the lock is lost, and fail"),
@@ -593,7 +599,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "elect <election-name> [proposal]",
                 "Observes and participates in leader election",
-                "recipes.ctl.elect:run",
+                "recipes.ctl.etcdctl.elect:run",
                 flags=(Flag("listen", False, "observation mode", short="l"),),
                 group=CONCURRENCY,
             ),
@@ -607,7 +613,7 @@ def build(program: str = "kvctl") -> Command:
             Command(
                 "completion [bash|zsh|fish]",
                 "Generate completion script",
-                "recipes.ctl.completion:run",
+                "recipes.ctl.etcdctl.completion:run",
                 long="Prints a script for the shell to load:\n\n$ source <(kvctl completion bash)",
                 group=UTILITY,
             ),

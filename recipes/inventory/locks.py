@@ -1,7 +1,7 @@
 """Who holds and who waits: locks, elections, and everything that is made like them.
 
 Each contender has a leased key, ``<name>/<lease hex>`` with or without a unique part behind; the first by create
-revision holds (:mod:`recipes._base.contender`). Such keys are recognised by naming their own lease, wherever they are.
+revision holds (:mod:`recipes._parts.contender`). Such keys are recognised by naming their own lease, wherever they are.
 What tells a lock from an election is only what people call it.
 """
 

@@ -6,10 +6,10 @@ import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from recipes._dealer import Assignment
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.inventory.names import names_below
+from recipes.partitioner.dealer import Assignment
 
 logger = logging.getLogger(__name__)
 

@@ -1,16 +1,16 @@
 """Jobs with a timetable, and what became of their last runs.
 
-Keys are those of :mod:`recipes.cron` and :mod:`recipes._base.begun_runs`.
+Keys are those of :mod:`recipes.cron` and :mod:`recipes.cron.begun_runs`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from recipes._base.begun_runs import GIVEN_UP, parse_open_run
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
+from recipes.cron.begun_runs import GIVEN_UP, parse_open_run
 
 
 @dataclass(frozen=True, slots=True)

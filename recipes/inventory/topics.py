@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from recipes._progress import Progress
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
+from recipes.groupsubscriber.progress import ShardProgress
 from recipes.subscriber import TopicKeys
 
 
@@ -102,13 +102,13 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
         RecipeError: somebody else wrote one of the records.
     """
     root = f"topics.groups/{keys.name}/"
-    found: dict[str, list[tuple[int, Progress]]] = {}
+    found: dict[str, list[tuple[int, ShardProgress]]] = {}
     async for item in client.scan(root):
         group, _, rest = item.key.removeprefix(root).partition("/")
         states = found.setdefault(group, [])
         if rest.startswith("shards/"):
             try:
-                states.append((int(rest.removeprefix("shards/")), Progress.decode(item.value)))
+                states.append((int(rest.removeprefix("shards/")), ShardProgress.decode(item.value)))
             except ValueError as error:
                 raise RecipeError(f"{item.key} is no shard of a consumer group: {error}") from None
     shards = []
@@ -120,7 +120,7 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
 
 
 async def _shard(
-    client: Client, keys: TopicKeys, group: str, number: int, progress: Progress, total: int
+    client: Client, keys: TopicKeys, group: str, number: int, progress: ShardProgress, total: int
 ) -> ShardState:
     first, end = keys.span(number, total)
     after = await client.range(first, range_end=end, min_mod_revision=progress.offset + 1, keys_only=True)

@@ -290,7 +290,7 @@ _MODULES = {
     "WorkView": "recipes.sync.work",
     "Worker": "recipes.sync.work",
 }
-"""Where each blocking face is; every other name is the one of ``recipes``."""
+"""Where each blocking proxy is; every other name is the one of ``recipes``."""
 
 
 def __getattr__(name: str) -> object:

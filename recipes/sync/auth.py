@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.client.auth`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.client.auth`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes.client import auth as source
-from recipes.sync.bridge import Face, run
+from recipes.sync.bridge import BlockingProxy, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from recipes.client.auth import Access, Permission
 
 
-class Auth(Face):
+class Auth(BlockingProxy):
     """Manages who may do what; made by ``client.auth``.
 
     Before switching it on there must be a user ``root`` with the role ``root``. ::

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.barrier`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.barrier`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes import barrier as source
-from recipes.sync.bridge import Face, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Barrier(Face):
+class Barrier(BlockingProxy):
     """A barrier on a name.
 
     Args:

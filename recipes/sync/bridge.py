@@ -1,8 +1,8 @@
 """The way from blocking code to the background loop: coroutines become calls, async iterators iterators.
 
 One daemon thread a process runs the loop (:mod:`recipes.client.background`), the same on which leases are kept alive.
-Everything of the asynchronous recipes happens there. A :class:`Face` stands for one asynchronous object and has its
-methods, blocking; the faces are generated (:mod:`recipes.sync.generator`).
+Everything of the asynchronous recipes happens there. A :class:`BlockingProxy` stands for one asynchronous object and
+has its methods, blocking; the proxies are generated (:mod:`recipes.sync.generator`).
 
 Rules:
 
@@ -31,12 +31,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callers import caller
 from recipes._base.functions import ABANDONED, ask, called_by, check_plain, perform_blocking
-from recipes._base.in_time import in_a_hurry
+from recipes._parts.callers import caller
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
 from recipes.client.forking import Origin
+from recipes.client.in_time import in_a_hurry
 from recipes.sync.callbacks import Lane
 from recipes.sync.threads import blocking_caller, run_on_thread
 
@@ -63,7 +63,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Face:
+class BlockingProxy:
     """The blocking side of an asynchronous object. Equal when they stand for the same one."""
 
     _inner: object
@@ -83,7 +83,7 @@ class Face:
         return self if value is self._inner else wrap(value)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Face) and self._inner is other._inner
+        return isinstance(other, BlockingProxy) and self._inner is other._inner
 
     def __hash__(self) -> int:
         return hash(id(self._inner))
@@ -105,7 +105,7 @@ def inner_client(client: object) -> Client:
 
 
 def wrap(value: object) -> object:
-    """Return the face of a result; a value, which needs none, as it is."""
+    """Return the proxy of a result; a value, which needs none, as it is."""
     if isinstance(value, asyncio.Event):
         return Event(value)
     if isinstance(value, tuple):
@@ -115,20 +115,20 @@ def wrap(value: object) -> object:
     if isinstance(value, dict):
         return {key: wrap(item) for key, item in value.items()}
     kind = type(value)
-    if kind not in _faces:
-        _faces[kind] = _find_face(kind)
-    face_type = _faces[kind]
-    if face_type is None:
+    if kind not in _proxies:
+        _proxies[kind] = _find_proxy(kind)
+    proxy_type = _proxies[kind]
+    if proxy_type is None:
         return value
-    face = face_type.__new__(face_type)
-    face._inner = value
-    return face
+    proxy = proxy_type.__new__(proxy_type)
+    proxy._inner = value
+    return proxy
 
 
-_faces: dict[type, type[Face] | None] = {}
+_proxies: dict[type, type[BlockingProxy] | None] = {}
 
 
-def _find_face(kind: type) -> type[Face] | None:
+def _find_proxy(kind: type) -> type[BlockingProxy] | None:
     package, _, name = kind.__module__.rpartition(".")
     if package.split(".")[0] != "recipes":
         return None
@@ -137,7 +137,7 @@ def _find_face(kind: type) -> type[Face] | None:
     except ModuleNotFoundError:
         return None
     found = getattr(module, kind.__name__, None)
-    return found if isinstance(found, type) and issubclass(found, Face) else None
+    return found if isinstance(found, type) and issubclass(found, BlockingProxy) else None
 
 
 # calls
@@ -478,7 +478,7 @@ def telling(function: Callable[..., object]) -> Telling:
 
 
 def answering(function: Callable[..., T]) -> Callable[..., T]:
-    """Return what the recipes may ask: runs on the loop, and sees faces."""
+    """Return what the recipes may ask: runs on the loop, and sees proxies."""
 
     def answer(*args: object) -> T:
         return ask(function, *(wrap(argument) for argument in args))

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.cache`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.cache`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import cache as source
-from recipes.sync.bridge import Face, advance, answering, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, advance, answering, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Changes(Face):
+class Changes(BlockingProxy):
     """The differences of a cache, one at a time; an iterator made by :meth:`Cache.changes`."""
 
     _inner: source.Changes
@@ -54,7 +54,7 @@ class Changes(Face):
         leave(self._inner, kind, error, traceback)
 
 
-class Cache(Face):
+class Cache(BlockingProxy):
     """All keys below a prefix, in memory; read like a dict from key to key-value.
 
     Args:

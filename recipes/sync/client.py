@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.client.client`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.client.client`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.client import client as source
 from recipes.client.client import PAGE_KEYS
-from recipes.sync.bridge import Face, Stream, call, enter, leave, run, wrap
+from recipes.sync.bridge import BlockingProxy, Stream, call, enter, leave, run, wrap
 
 if TYPE_CHECKING:
     import ssl
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from recipes.sync.watcher import Watcher
 
 
-class Client(Face):
+class Client(BlockingProxy):
     """A client of an etcd v3 cluster.
 
     Args:

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.client.cluster`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.client.cluster`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes.client import cluster as source
-from recipes.sync.bridge import Face, run
+from recipes.sync.bridge import BlockingProxy, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from recipes.client.cluster import Member
 
 
-class Cluster(Face):
+class Cluster(BlockingProxy):
     """Reads and changes the membership; made by ``client.cluster``.
 
     One change at a time, by the book: a new member is added first and started then; as a learner it cannot slow the

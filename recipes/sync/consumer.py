@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.consumer`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.queue.consumer`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from recipes import consumer as source
-from recipes.sync.bridge import Face, advance, enter, leave, run
+from recipes.queue import consumer as source
+from recipes.sync.bridge import BlockingProxy, advance, enter, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from recipes.sync.job import Job
 
 
-class Consumer(Face):
+class Consumer(BlockingProxy):
     """Takes jobs from a queue, one at a time or several at once; made by ``Queue.consumer``.
 
     A consumer that lost its session goes on with a new one; the jobs it had are lost, and handed out again.

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.counter`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.counter`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes import counter as source
-from recipes.sync.bridge import Face, answering, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, answering, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Counter(Face):
+class Counter(BlockingProxy):
     """A whole number that many change at the same time. A missing one counts as 0.
 
     Args:

@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.cron`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.cron`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import UTC
 from typing import TYPE_CHECKING, cast
 
 from recipes import cron as source
-from recipes.sync.bridge import Face, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import BlockingProxy, advance, call, enter, inner_client, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Cron(Face):
+class Cron(BlockingProxy):
     """A timetable that many processes keep together: at each time, one of them runs the job.
 
     Args:

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.discovery`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.discovery`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import discovery as source
-from recipes.sync.bridge import Face, Within, answering, call, enter, inner_client, leave, run, telling
+from recipes.sync.bridge import BlockingProxy, Within, answering, call, enter, inner_client, leave, run, telling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Discovery(Face):
+class Discovery(BlockingProxy):
     """The live instances of a service; made by ``Registry.discover``.
 
     Args:

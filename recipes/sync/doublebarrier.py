@@ -1,24 +1,24 @@
-"""The blocking faces of :mod:`recipes.doublebarrier`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.doublebarrier`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import doublebarrier as source
-from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
 
-    from recipes._base.holding import OnLost
+    from recipes._parts.holding import OnLost
     from recipes.client.txn import Compare
     from recipes.errors import SessionLostError
     from recipes.sync.client import Client
     from recipes.sync.session import Session
 
 
-class Participation(Face):
+class Participation(BlockingProxy):
     """A place in a group that has begun; made by :class:`DoubleBarrier`."""
 
     _inner: source.Participation
@@ -65,7 +65,7 @@ class Participation(Face):
         return self._inner.lost_error()
 
 
-class DoubleBarrier(Face):
+class DoubleBarrier(BlockingProxy):
     """A double barrier on a name.
 
     One object stands for one member. After :meth:`leave` it may enter again, with the next group.

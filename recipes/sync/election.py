@@ -1,18 +1,18 @@
-"""The blocking faces of :mod:`recipes.election`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.election`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import election as source
-from recipes.sync.bridge import Event, Face, Stream, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, Stream, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
 
-    from recipes._base.holding import OnLost
     from recipes._base.models import Storable
+    from recipes._parts.holding import OnLost
     from recipes.client.txn import Compare
     from recipes.election import Leader
     from recipes.errors import SessionLostError
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class Leadership(Face):
+class Leadership(BlockingProxy):
     """A leadership that is held; made by :class:`Election`."""
 
     _inner: source.Leadership
@@ -84,7 +84,7 @@ class Leadership(Face):
         return self._inner.lost_error()
 
 
-class Election(Face):
+class Election(BlockingProxy):
     """An election for a name.
 
     Args:
@@ -163,7 +163,7 @@ class Election(Face):
         return Stream(self._inner.observe())
 
 
-class LeadContext(Face):
+class LeadContext(BlockingProxy):
     """The context manager behind :meth:`Election.lead`."""
 
     _inner: source.LeadContext

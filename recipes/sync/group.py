@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.group`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.group`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import group as source
-from recipes.sync.bridge import Face, advance, answering, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, advance, answering, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Group(Face):
+class Group(BlockingProxy):
     """A group of processes that know of each other.
 
     Args:
@@ -57,7 +57,7 @@ class Group(Face):
         return cast("GroupView", self._wrap(call(self._inner.view)))
 
 
-class Membership(Face):
+class Membership(BlockingProxy):
     """One member, there until closed; made by ``Group.join``.
 
     Attributes:
@@ -110,7 +110,7 @@ class Membership(Face):
         leave(self._inner, kind, error, traceback)
 
 
-class GroupView(Face):
+class GroupView(BlockingProxy):
     """The members of a group, in memory; made by ``Group.view``. Usable while the servers are away.
 
     ::
@@ -176,7 +176,7 @@ class GroupView(Face):
         leave(self._inner, kind, error, traceback)
 
 
-class MemberChanges(Face):
+class MemberChanges(BlockingProxy):
     """Who joins and leaves, one at a time: an iterator made by :meth:`GroupView.changes`."""
 
     _inner: source.MemberChanges

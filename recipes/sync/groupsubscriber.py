@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.groupsubscriber`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.groupsubscriber`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes import groupsubscriber as source
 from recipes.groupsubscriber import DRAIN_SECONDS
-from recipes.sync.bridge import Face, advance, call, enter, leave, run, working
+from recipes.sync.bridge import BlockingProxy, advance, call, enter, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from recipes.client.txn import Compare
-    from recipes.deadletters import DeadLetter
+    from recipes.groupsubscriber.deadletters import DeadLetter
     from recipes.subscriber import Message, Resync
 
 
-class Delivery(Face):
+class Delivery(BlockingProxy):
     """A message that this member has to handle; made by :class:`GroupSubscriber`.
 
     ``with`` it: when the body ends well the message is handled, which is stored in the background; when the body
@@ -72,7 +72,7 @@ class Delivery(Face):
         leave(self._inner, kind, error, traceback)
 
 
-class GroupSubscriber(Face):
+class GroupSubscriber(BlockingProxy):
     """A member of a consumer group; made by ``Topic.consume``.
 
     An iterator of :class:`Delivery`. Several threads may read it, to handle messages at the same time.

@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.config.hot`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.config.hot`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,18 @@ from typing import TYPE_CHECKING, Generic, cast
 from recipes.config import hot as source
 from recipes.config.binding import Model
 from recipes.config.hot import RESYNC_SECONDS
-from recipes.sync.bridge import Face, answering, call, enter, inner_client, leave, registering, run, telling, working
+from recipes.sync.bridge import (
+    BlockingProxy,
+    answering,
+    call,
+    enter,
+    inner_client,
+    leave,
+    registering,
+    run,
+    telling,
+    working,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -23,7 +34,7 @@ if TYPE_CHECKING:
     from recipes.sync.store import ConfigStore
 
 
-class HotConfig(Face, Generic[Model]):
+class HotConfig(BlockingProxy, Generic[Model]):
     """A configuration kept current.
 
     Args:

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.idsequence`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.idsequence`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes import idsequence as source
-from recipes.sync.bridge import Face, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class IdSequence(Face):
+class IdSequence(BlockingProxy):
     """Numbers from 1 on, none ever given twice, whoever asks.
 
     Numbers of one object grow; those of several are mixed block by block. What is left of a block when its process ends

@@ -1,12 +1,12 @@
-"""The blocking faces of :mod:`recipes.job`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.queue.job`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast, overload
 
-from recipes import job as source
 from recipes._base.models import Model
-from recipes.sync.bridge import Event, Face, call, enter, leave, run
+from recipes.queue import job as source
+from recipes.sync.bridge import BlockingProxy, Event, call, enter, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from recipes.client.txn import Compare, Operation
     from recipes.client.types import Json
     from recipes.errors import SessionLostError
-    from recipes.job import QueueItem
+    from recipes.queue.job import QueueItem
     from recipes.sync.session import Session
 
 
-class Job(Face):
-    """An item that a consumer has; made by :class:`~recipes.consumer.Consumer`.
+class Job(BlockingProxy):
+    """An item that a consumer has; made by :class:`~recipes.queue.consumer.Consumer`.
 
     ``with job:`` acknowledges the item at the end of the body. After an exception the item is tried again a while
     later, or becomes a dead letter, and the exception goes on. A body that is cancelled gives the item back, and the

@@ -1,18 +1,18 @@
-"""The blocking faces of :mod:`recipes.lock`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.lock`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes import lock as source
-from recipes.sync.bridge import Event, Face, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
-    from recipes._base.holding import OnLost
+    from recipes._parts.holding import OnLost
     from recipes.client.txn import Compare
     from recipes.client.types import KeyValue
     from recipes.errors import SessionLostError
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class HeldLock(Face):
+class HeldLock(BlockingProxy):
     """A lock that is held: its fencing token, its guard for txns, and the news of its loss."""
 
     _inner: source.HeldLock
@@ -67,7 +67,7 @@ class HeldLock(Face):
         return self._inner.lost_error()
 
 
-class Lock(Face):
+class Lock(BlockingProxy):
     """A lock on a name.
 
     Tasks may share an object: each acquires for itself and waits for the others. A thread that has the lock must

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.client.maintenance`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.client.maintenance`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes.client import maintenance as source
-from recipes.sync.bridge import Face, run
+from recipes.sync.bridge import BlockingProxy, run
 
 if TYPE_CHECKING:
     import os
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from recipes.client.maintenance import Alarm, KvHash, MemberStatus
 
 
-class Maintenance(Face):
+class Maintenance(BlockingProxy):
     """Status, defragmentation, snapshots, alarms, the leader's place; made by ``client.maintenance``."""
 
     _inner: source.Maintenance

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.multilock`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.multilock`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes import multilock as source
-from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Literal
 
-    from recipes._base.holding import OnLost
+    from recipes._parts.holding import OnLost
     from recipes.client.txn import Compare
     from recipes.errors import SessionLostError
     from recipes.sync.client import Client
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class HeldLocks(Face):
+class HeldLocks(BlockingProxy):
     """Locks that are held together: ``held["accounts/ada"]`` is one of them, iterating gives all, ordered by name.
 
     Attributes:
@@ -72,7 +72,7 @@ class HeldLocks(Face):
         return self._inner.lost_error()
 
 
-class MultiLock(Face):
+class MultiLock(BlockingProxy):
     """Locks on several names, acquired together.
 
     Tasks may share an object: each acquires all locks for itself and waits for the others.

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.once`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.once`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import once as source
-from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from recipes.sync.lock import HeldLock
 
 
-class Once(Face):
+class Once(BlockingProxy):
     """Work that one process does, once; the others wait for it and get its result.
 
     Args:

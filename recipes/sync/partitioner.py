@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.partitioner`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.partitioner`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import partitioner as source
-from recipes.sync.bridge import Event, Face, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import BlockingProxy, Event, advance, call, enter, inner_client, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class Partition(Face):
+class Partition(BlockingProxy):
     """A partition that this member owns; made by :class:`Partitioner`.
 
     Whoever takes a partition owes its :meth:`release`. ``with partition:`` releases it at the end, and cancels
@@ -106,7 +106,7 @@ class Partition(Face):
         return self._inner.lost_error()
 
 
-class Partitioner(Face):
+class Partitioner(BlockingProxy):
     """A member of a group that divides partitions among its members, each partition to one of them.
 
     Args:

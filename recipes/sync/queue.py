@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.queue`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.queue`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from typing import TYPE_CHECKING, cast
 
 from recipes import queue as source
 from recipes.queue import RETRY_DELAY_SECONDS
-from recipes.sync.bridge import Face, call, inner_client, run, working
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import timedelta
 
     from recipes._base.models import Storable
-    from recipes.job import QueueItem
     from recipes.queue import QueueStats
+    from recipes.queue.job import QueueItem
     from recipes.sync.client import Client
     from recipes.sync.consumer import Consumer
     from recipes.sync.job import Job
 
 
-class Queue(Face):
+class Queue(BlockingProxy):
     """A queue of items that are each handled at least once, and by one consumer at a time.
 
     Args:

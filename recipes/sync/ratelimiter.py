@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.ratelimiter`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.ratelimiter`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import ratelimiter as source
-from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class RateLimiter(Face):
+class RateLimiter(BlockingProxy):
     """At most so many calls a second, over all processes that use the same name.
 
     In any span of time there are at most ``rate`` calls a second, plus ``burst``, plus one for each process. Busy

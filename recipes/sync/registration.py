@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.registration`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.registration`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import registration as source
-from recipes.sync.bridge import Face, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class Registration(Face):
+class Registration(BlockingProxy):
     """One instance, kept registered until closed; made by ``Registry.register``.
 
     Attributes:

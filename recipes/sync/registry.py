@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.registry`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.registry`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes import registry as source
 from recipes.instance import Status
-from recipes.sync.bridge import Face, call, inner_client, working
+from recipes.sync.bridge import BlockingProxy, call, inner_client, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.registration import Registration
 
 
-class Registry(Face):
+class Registry(BlockingProxy):
     """Registers and finds services.
 
     Args:

@@ -1,25 +1,25 @@
-"""The blocking faces of :mod:`recipes.rwlock`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.rwlock`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes import rwlock as source
-from recipes.sync.bridge import Face, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
     from typing import Literal
 
-    from recipes._base.holding import OnLost
+    from recipes._parts.holding import OnLost
     from recipes.client.types import KeyValue
     from recipes.sync.client import Client
     from recipes.sync.lock import HeldLock
     from recipes.sync.session import Session
 
 
-class RWLock(Face):
+class RWLock(BlockingProxy):
     """A read-write lock on a name; makes the objects that are acquired.
 
     A thread that holds one side must release it before it asks for either side again: it would wait for itself. Asking
@@ -93,7 +93,7 @@ class RWLock(Face):
         return run(self._inner.contenders(timeout=timeout))
 
 
-class ReadWriteSide(Face):
+class ReadWriteSide(BlockingProxy):
     """One side of a read-write lock; made by :class:`RWLock`."""
 
     _inner: source.ReadWriteSide

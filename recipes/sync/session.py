@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.session`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.session`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import session as source
-from recipes.sync.bridge import Event, Face, call, enter, inner_client, leave, run, telling
+from recipes.sync.bridge import BlockingProxy, Event, call, enter, inner_client, leave, run, telling
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Session(Face):
+class Session(BlockingProxy):
     """A lease that is kept alive until it is closed or lost.
 
     Args:

@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.stm`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.stm`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from recipes import stm as source
 from recipes.stm import T
-from recipes.sync.bridge import Face, call, inner_client, run, working
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Transaction(Face):
+class Transaction(BlockingProxy):
     """What the function of :meth:`STM.run` reads and writes with.
 
     Attributes:
@@ -48,7 +48,7 @@ class Transaction(Face):
         call(self._inner.delete, key)
 
 
-class STM(Face):
+class STM(BlockingProxy):
     """Runs transactions.
 
     Args:

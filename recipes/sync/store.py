@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.config.store`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.config.store`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from recipes.config import store as source
-from recipes.sync.bridge import Face, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class ConfigStore(Face):
+class ConfigStore(BlockingProxy):
     """A configuration as its editors see it.
 
     Args:

@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.subscriber`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.subscriber`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import subscriber as source
-from recipes.sync.bridge import Face, Stream, advance, call, enter, leave, run, telling
+from recipes.sync.bridge import BlockingProxy, Stream, advance, call, enter, leave, run, telling
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from recipes.subscriber import Message, Resync
 
 
-class Subscriber(Face):
+class Subscriber(BlockingProxy):
     """Messages in order, one at a time; made by ``Topic.subscribe``. Outages are waited out.
 
     Read :meth:`messages`. The subscriber itself is an iterator too, of messages and of a :class:`Resync` where

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from recipes._base.callers import caller
+from recipes._parts.callers import caller
 from recipes.client.forking import after_fork_in_child
 
 IDLE_SECONDS = 2.0

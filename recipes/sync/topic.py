@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.topic`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.topic`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes import topic as source
-from recipes.sync.bridge import Face, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 from recipes.topic import MESSAGES_KEPT
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from recipes.sync.subscriber import Subscriber
 
 
-class Topic(Face):
+class Topic(BlockingProxy):
     """A named stream of messages that are stored, so that subscribers may come late or be away for a while.
 
     Args:

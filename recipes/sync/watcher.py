@@ -1,11 +1,11 @@
-"""The blocking faces of :mod:`recipes.client.watcher`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.client.watcher`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
 from recipes.client import watcher as source
-from recipes.sync.bridge import Face, advance, call, enter, leave, run
+from recipes.sync.bridge import BlockingProxy, advance, call, enter, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from recipes.client.types import WatchEvent
 
 
-class Watcher(Face):
+class Watcher(BlockingProxy):
     """Events of a key or range, one at a time: an iterator, made by ``Client.watch``.
 
     It runs from the moment it is made. Close it, or use ``with``, when you stop before its end; dropping it has

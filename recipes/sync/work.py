@@ -1,4 +1,4 @@
-"""The blocking faces of :mod:`recipes.work`; written by :mod:`recipes.sync.generator`."""
+"""The blocking proxies of :mod:`recipes.work`; written by :mod:`recipes.sync.generator`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast, overload
 from recipes import work as source
 from recipes._base.models import Model
 from recipes.queue import RETRY_DELAY_SECONDS
-from recipes.sync.bridge import Event, Face, advance, answering, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import BlockingProxy, Event, advance, answering, call, enter, inner_client, leave, run, working
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -18,15 +18,15 @@ if TYPE_CHECKING:
     from recipes.client.txn import Compare, Operation
     from recipes.client.types import Json
     from recipes.errors import SessionLostError
-    from recipes.job import QueueItem
+    from recipes.queue.job import QueueItem
     from recipes.sync.client import Client
     from recipes.sync.queue import Queue
     from recipes.sync.session import Session
     from recipes.work import Progress
 
 
-class WorkJob(Face):
-    """A :class:`~recipes.job.Job` with progress and a result, as a :class:`Worker` has it."""
+class WorkJob(BlockingProxy):
+    """A :class:`~recipes.queue.job.Job` with progress and a result, as a :class:`Worker` has it."""
 
     _inner: source.WorkJob
 
@@ -177,7 +177,7 @@ class WorkJob(Face):
         self._inner.check()
 
 
-class Work(Face):
+class Work(BlockingProxy):
     """A pool of workers, for those who give jobs and oversee them.
 
     Args:
@@ -339,7 +339,7 @@ class Work(Face):
         return cast("WorkView", self._wrap(call(self._inner.view)))
 
 
-class Worker(Face):
+class Worker(BlockingProxy):
     """Takes jobs from the pool and from its inbox, which goes first; made by ``Work.worker``.
 
     An exception in the body of a loop over it ends the loop, as anywhere; ``Work.run`` is the loop that goes on.
@@ -400,7 +400,7 @@ class Worker(Face):
         leave(self._inner, kind, error, traceback)
 
 
-class WorkView(Face):
+class WorkView(BlockingProxy):
     """The workers of a pool and the jobs under way, in memory; made by ``Work.view``.
 
     Usable while the servers are away.

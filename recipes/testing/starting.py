@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-from recipes._base.safe_writes import finish
+from recipes.client.safe_writes import shielded
 
 T = TypeVar("T")
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 async def start_in_thread(start: Callable[[], T], stop: Callable[[], None]) -> T:
     """Call ``start`` in a thread and return what it returns; when cancelled meanwhile, ``stop`` what it has started."""
     try:
-        return await finish(asyncio.to_thread(start))
+        return await shielded(asyncio.to_thread(start))
     except asyncio.CancelledError:
-        await finish(asyncio.to_thread(stop))
+        await shielded(asyncio.to_thread(stop))
         raise

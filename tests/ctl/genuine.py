@@ -19,8 +19,8 @@ from pathlib import Path
 from google.protobuf.message import Message
 
 from kvserver.node.core.membership import cluster_id_of, member_id_of
+from recipes.ctl.admin.tree import RECIPES
 from recipes.ctl.cli import main
-from recipes.ctl.recipe_tree import RECIPES
 from tests.support.etcd import newest
 
 START_SECONDS = 20.0

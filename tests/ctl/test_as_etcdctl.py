@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.transport import Client
-from recipes.ctl.usage import ETCDCTL_VERSION
+from recipes.ctl.core.transport import Client
+from recipes.ctl.core.usage import ETCDCTL_VERSION
 from tests.ctl.genuine import Server, Step, Twin
 from tests.support.etcd import newest
 from tests.support.processes import refusing_port

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes.ctl import check
-from recipes.ctl.check import Load, Report, judge
 from recipes.ctl.cli import main
+from recipes.ctl.etcdctl import check
+from recipes.ctl.etcdctl.check import Load, Report, judge
 from tests.support.processes import NodeProcess
 
 

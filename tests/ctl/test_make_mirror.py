@@ -15,8 +15,8 @@ import pytest
 
 from kvserver.errors import NoSpaceError, TooManyRequestsError
 from recipes import Client, Delete, Put
-from recipes.ctl import make_mirror
 from recipes.ctl.cli import main
+from recipes.ctl.etcdctl import make_mirror
 from recipes.errors import client_error
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess

@@ -1,4 +1,4 @@
-"""Progress: silent for two seconds, then a line that a terminal overwrites, or now and then one in a log."""
+"""ProgressLine: silent for two seconds, then a line that a terminal overwrites, or now and then one in a log."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import io
 
 import pytest
 
-from recipes.ctl import progress
-from recipes.ctl.invocation import Invocation
-from recipes.ctl.progress import Progress
+from recipes.ctl.core import progress
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.tree import build
 
 
@@ -35,7 +35,9 @@ def test_progress_is_told_after_two_seconds(monkeypatch: pytest.MonkeyPatch, ter
     errors = Errors()
     errors.terminal = terminal
     command = build()
-    told = Progress(Invocation(command, command.flag_set(), [], [], (io.BytesIO(), io.BytesIO(), errors), {}), "saved")
+    told = ProgressLine(
+        Invocation(command, command.flag_set(), [], [], (io.BytesIO(), io.BytesIO(), errors), {}), "saved"
+    )
     steps = [(100.5, 10), (101.9, 20), (102.0, 30), (102.1, 35), (102.3, 40)] + ([] if terminal else [(112.5, 99)])
     for now, done in steps:  # noqa: B007 - the clock reads it
         told(done, 100)

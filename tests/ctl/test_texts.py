@@ -10,16 +10,16 @@ import sys
 
 import pytest
 
-from recipes.ctl import gotext
 from recipes.ctl.cli import main
-from recipes.ctl.commands import Command
-from recipes.ctl.exits import CommandError
-from recipes.ctl.flags import FlagError
-from recipes.ctl.gotext import quote, unquote
-from recipes.ctl.scanning import scan_comparison, split_words
-from recipes.ctl.transport import CallError, Target
+from recipes.ctl.core import gotext
+from recipes.ctl.core.commands import Command
+from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.flags import FlagError
+from recipes.ctl.core.gotext import quote, unquote
+from recipes.ctl.core.scanning import scan_comparison, split_words
+from recipes.ctl.core.transport import CallError, Target
+from recipes.ctl.etcdctl.txn import parse_compare, parse_operation
 from recipes.ctl.tree import build
-from recipes.ctl.txn import parse_compare, parse_operation
 from tests.ctl.genuine import CLEAN_ENVIRON
 from tests.support.processes import refusing_port
 
@@ -38,7 +38,7 @@ def commands(command: Command) -> list[Command]:
 
 @pytest.mark.parametrize("name", ["gotext", "scanning"])
 def test_examples_in_docstrings(name: str) -> None:
-    failed, tried = doctest.testmod(importlib.import_module(f"recipes.ctl.{name}"))
+    failed, tried = doctest.testmod(importlib.import_module(f"recipes.ctl.core.{name}"))
     assert (failed, tried > 0) == (0, True)
 
 
@@ -220,9 +220,8 @@ def test_errors_that_are_not_etcds_name_their_code() -> None:
 
 def test_startup_imports_neither_event_loop_nor_tls() -> None:
     """What a command imports is what it costs: these are the expensive ones."""
-    code = (
-        "import sys, recipes.ctl.get, recipes.ctl.printers.simple; print(sorted({'asyncio', 'ssl'} & set(sys.modules)))"
-    )
+    code = "import sys, recipes.ctl.etcdctl.get, recipes.ctl.core.printers.simple; "
+    code += "print(sorted({'asyncio', 'ssl'} & set(sys.modules)))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, env=CLEAN_ENVIRON, check=True)
     assert done.stdout == b"[]\n"
 

@@ -24,7 +24,7 @@ import grpc
 
 from kvserver.proto import rpc_pb2 as pb
 from recipes.ctl.cli import main as kvctl
-from recipes.ctl.usage import ETCDCTL_VERSION
+from recipes.ctl.core.usage import ETCDCTL_VERSION
 from tests.differential.harness import comparable_table, mask_measured, masked_log_line, text_of
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.etcd import etcdctl_environment, newest

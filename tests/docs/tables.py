@@ -14,7 +14,7 @@ from types import ModuleType
 import kvserver.limits
 import recipes
 from kvserver.cli import help_text
-from recipes.ctl.commands import Command
+from recipes.ctl.core.commands import Command
 from recipes.ctl.tree import build
 from tests.docs.api import escaped, markdown, table
 

@@ -218,7 +218,7 @@ def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_member_publishes_itself_at_its_start_and_the_clusters_version_once() -> None:
     shell = Shell(started=False)
-    shell.engine.duties.client_urls = ("http://127.0.0.1:2379",)
+    shell.engine.background_tasks.client_urls = ("http://127.0.0.1:2379",)
     shell.driver.start()
     shell.settle()
     member = shell.machine.membership.get(MEMBER)
@@ -228,7 +228,7 @@ def test_a_member_publishes_itself_at_its_start_and_the_clusters_version_once() 
     shell.ticks()  # what is committed is written down at leisure
     last = shell.raft.last_index()
     restarted = shell.after_crash(started=False)
-    restarted.engine.duties.client_urls = ("http://127.0.0.1:2379",)
+    restarted.engine.background_tasks.client_urls = ("http://127.0.0.1:2379",)
     restarted.driver.start()
     restarted.settle()
     assert restarted.raft.last_index() == last + 2  # the leader's first entry and the publication

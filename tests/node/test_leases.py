@@ -47,7 +47,7 @@ def test_an_expired_lease_is_revoked_through_the_log_and_takes_its_keys_along() 
     assert shell.value(b"leased") is None
     assert revokes(shell) == [5]
     assert not shell.machine.lessor.exists(5)
-    assert (shell.engine.duties.leases_expired, shell.machine.leases_revoked) == (1, 1)
+    assert (shell.engine.background_tasks.leases_expired, shell.machine.leases_revoked) == (1, 1)
 
 
 def test_a_renewal_is_answered_as_protobuf_serializes_it() -> None:
@@ -163,7 +163,7 @@ def test_a_lease_is_renewed_through_any_member_and_ends_by_the_leaders_clock() -
         cluster.see_through(ticket)
         assert ticket.result == 3
     cluster.until(lambda: follower.value(b"k") is None)
-    assert leader.engine.duties.leases_expired == 1
+    assert leader.engine.background_tasks.leases_expired == 1
     ticket = follower.renew(5)
     cluster.see_through(ticket)
     assert ticket.result == 0

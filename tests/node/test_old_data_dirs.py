@@ -48,7 +48,7 @@ class Opened(Member):
         self.service = NodeService(
             self.engine, clock=self, rng=Random(0), request_bytes_max=10**6, txn_operations_max=100
         )
-        self.engine.duties.client_urls = tuple(own["clientURLs"])
+        self.engine.background_tasks.client_urls = tuple(own["clientURLs"])
         self.driver.start()
         self.settle()
         assert self.driver.fault is None

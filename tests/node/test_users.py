@@ -76,7 +76,7 @@ def founded(releases: dict[int, str]) -> Cluster:
     """Return a new cluster whose members think of each other that they run these releases."""
     cluster = Cluster(3, **USERS)
     for shell in cluster.members.values():
-        shell.engine.duties.release_of = lambda member_id: releases.get(member_id, "3.7.0")
+        shell.engine.background_tasks.release_of = lambda member_id: releases.get(member_id, "3.7.0")
     cluster.elect()
     return cluster
 

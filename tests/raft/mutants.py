@@ -8,7 +8,7 @@ from dataclasses import replace
 from kvserver.raft import Config, ConfState, Entry, HardState, InitialState, Message, MessageType, RawNode, Ready, Role
 from kvserver.raft.log import RaftLog
 from kvserver.raft.quorum import joint_index
-from kvserver.raft.tracker import Progress
+from kvserver.raft.tracker import FollowerProgress
 
 MUTANTS: dict[str, Callable[[Config, InitialState], RawNode]] = {}
 
@@ -212,7 +212,7 @@ MUTANTS["appends without comparing the entry before"] = with_log(SkipsMatching)
 
 @mutant("takes a stale refusal for a new one, so that match goes back")
 class MatchGoesBack(RawNode):
-    def _leaders_view(self, message: Message) -> Progress | None:
+    def _leaders_view(self, message: Message) -> FollowerProgress | None:
         progress = super()._leaders_view(message)
         if progress is not None and message.reject and progress.match:
             progress.match = min(progress.match, message.reject_hint)

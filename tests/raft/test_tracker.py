@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from kvserver.raft import ProgressState
-from kvserver.raft.tracker import Progress
+from kvserver.raft.tracker import FollowerProgress
 
 
-def progress(match: int, next: int) -> Progress:
-    return Progress(match, next, is_learner=False)
+def progress(match: int, next: int) -> FollowerProgress:
+    return FollowerProgress(match, next, is_learner=False)
 
 
 def test_a_probe_waits_for_its_answer() -> None:

@@ -3,7 +3,7 @@
 Two moments exist at each await: the task is cancelled while what it waits for is pending (``early``), and it is
 cancelled when the result is there already but the task has not seen it (``late``), the one that loses results.
 
-The recipes run what a call does in a task of its own (:func:`recipes._base.in_time.opening` and ``closing``): its
+The recipes run what a call does in a task of its own (:func:`recipes.client.in_time.opening` and ``closing``): its
 awaits count too.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any, Literal, TypeVar
 
-from recipes._base import in_time
+from recipes.client import in_time
 
 T = TypeVar("T")
 Moment = Literal["early", "late"]

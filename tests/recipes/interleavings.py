@@ -25,7 +25,7 @@ from recipes import (
     Session,
     SessionLostError,
 )
-from recipes._base.holding import Held
+from recipes._parts.holding import Held
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
 from tests.recipes.referee import MAKERS, Referee, judged
 from tests.support.etcd import GenuineEtcd, newest

@@ -9,8 +9,8 @@ import pytest
 
 from kvserver.proto import rpc_pb2
 from recipes import Client
-from recipes._base.contender import Contender
-from recipes._base.lifecycle import News
+from recipes._base.lifecycle import Condition
+from recipes._parts.contender import Contender
 from recipes.client.channel import Channel
 from recipes.client.watch import WatchHub
 
@@ -27,7 +27,7 @@ class Costs:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *clients: Client) -> None:
         self.requests: Counter[str] = Counter()
         self.keys = self.events = self._asleep = 0
-        self._news = News()
+        self._condition = Condition()
         channels = {client._channel for client in clients}
         unary, receive, sleep = Channel.unary, WatchHub._receive_events, Contender._sleep
 
@@ -49,7 +49,7 @@ class Costs:
 
         async def count_sleeper(contender: Contender) -> None:
             self._asleep += 1
-            self._news.tell()
+            self._condition.notify_all()
             try:
                 await sleep(contender)
             finally:
@@ -68,4 +68,4 @@ class Costs:
 
     async def asleep(self, count: int) -> None:
         """Wait until so many contenders of this process wait for their turn."""
-        await self._news.wait_for(lambda: self._asleep >= count, 30, lambda _: f"{self._asleep} wait, not {count}")
+        await self._condition.wait_for(lambda: self._asleep >= count, 30, lambda _: f"{self._asleep} wait, not {count}")

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from recipes import Client, Put, Session, SessionLostError
-from recipes._base.holding import Held
+from recipes._parts.holding import Held
 from recipes.testing import EmbeddedNode
 from tests.faults.checker import HistoryError
 from tests.recipes.referee import MAKERS, judged

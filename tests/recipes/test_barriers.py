@@ -18,7 +18,7 @@ from recipes import (
     SessionLostError,
     SizeConflictError,
 )
-from recipes._base import wait_until
+from recipes._parts import wait_until
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect

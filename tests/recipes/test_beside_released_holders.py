@@ -20,7 +20,7 @@ TASKS = 20
 PROGRAM = """
 import asyncio, sys
 from recipes import Client, Lock, Put, Semaphore
-from recipes._base import contender
+from recipes._parts import contender
 
 contender.LOOK_SECONDS = 600  # who is not woken waits for ever
 endpoint, namespace, contest = sys.argv[1:]

@@ -12,7 +12,7 @@ import requests
 import urllib3
 
 from recipes import Ejection
-from recipes._base.call_failures import instance_failed
+from recipes.balancing.call_failures import instance_failed
 
 
 def made_like(module: str, *names: str) -> type[Exception]:

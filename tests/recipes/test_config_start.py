@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, HotConfig
-from recipes._base import mirror
+from recipes._parts import mirror
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 

@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigConflictError, ConfigInvalidError, ConfigStore, HotConfig, ModRevision, Put
-from recipes._base import mirror
-from recipes._base.safe_writes import commit_once
+from recipes._parts import mirror
+from recipes.client.safe_writes import commit_once
 from recipes.config import reader
 from recipes.config import store as store_module
 from recipes.config.document import read_document, write_document

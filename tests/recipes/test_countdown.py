@@ -12,9 +12,9 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from recipes import Client, DoubleBarrier, Lock, Semaphore, Session, SessionLostError
-from recipes._base import contender, countdown
-from recipes._base.countdown import CROWD, Countdown, Waiter
-from recipes._base.queue_rules import STRIDE_MAX
+from recipes._parts import contender, countdown
+from recipes._parts.countdown import CROWD, Countdown, Waiter
+from recipes._parts.turn_rules import STRIDE_MAX
 from recipes.testing import EmbeddedNode
 from tests.recipes import interleavings
 from tests.recipes.conftest import Connect, not_through_proxy

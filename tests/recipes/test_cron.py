@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from recipes import Client, Cron, Fire, OutcomeUnknownError, Put
 from recipes import cron as cron_module
-from recipes._base.begun_runs import BegunRuns
-from recipes._base.schedule import CronExpression, Every
+from recipes.cron.begun_runs import BegunRuns
+from recipes.cron.schedule import CronExpression, Every
 from recipes.inventory.timetables import runs
 from tests.recipes.conftest import Connect
 

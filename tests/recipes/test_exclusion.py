@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from recipes._base.queue_rules import Exclusive, Obstacle
+from recipes._parts.turn_rules import Exclusive, Obstacle
 from recipes.testing import EmbeddedCluster
 
 # fixtures that users get through the plugin

@@ -18,7 +18,7 @@ import recipes
 from recipes import STM, Cache, Client, Group, Partitioner, Registry, sync
 from recipes._base import functions
 from recipes._base.functions import Handler, tell
-from recipes._base.handling import Stoppable
+from recipes._parts.handling import Stoppable
 from recipes.sync.callbacks import Lane
 from recipes.testing import EmbeddedNode
 

@@ -24,7 +24,7 @@ from recipes import (
     Topic,
 )
 from recipes import groupsubscriber as groupsubscriber_module
-from recipes._shard import REVIVED_MAX
+from recipes.groupsubscriber.shard import REVIVED_MAX
 from recipes.subscriber import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
 from tests.recipes.conftest import Connect, not_through_proxy

@@ -15,7 +15,7 @@ from recipes import (
     Session,
     SessionLostError,
 )
-from recipes._base import contender
+from recipes._parts import contender
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from recipes import Client, Lock, MultiLock, Put, Session, SessionLostError
-from recipes._base.contender import Contender
+from recipes._parts.contender import Contender
 from tests.recipes.conftest import Connect
 
 pytestmark = pytest.mark.asyncio

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes import Client, Partition, Partitioner, Put, SessionLostError, SizeConflictError
-from recipes._dealer import Assignment, deal
+from recipes.partitioner.dealer import Assignment, deal
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect

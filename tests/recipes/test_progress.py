@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from recipes._progress import FAILING_MAX, LEFT_MAX, SPAN_MAX, Backlog, Progress
+from recipes.groupsubscriber.progress import FAILING_MAX, LEFT_MAX, SPAN_MAX, Backlog, ShardProgress
 from recipes.subscriber import Message
 
 TRIES_MAX = 3
@@ -23,14 +23,14 @@ class Group:
 
     def __init__(self, revisions: list[list[Message]]) -> None:
         self.revisions = revisions
-        self.record = Progress(0).encode()
+        self.record = ShardProgress(0).encode()
         self.aside: list[str] = []
         self.revived: list[Message] = []
         self.join()
 
     def join(self) -> None:
         """A new member takes over, whatever became of the last one."""
-        progress = Progress.decode(self.record)
+        progress = ShardProgress.decode(self.record)
         self.backlog = Backlog(progress, tries_max=TRIES_MAX)
         self.backlog.revive(self.revived, are_all=True)
         self.store()
@@ -85,7 +85,7 @@ def test_a_slow_message_holds_up_only_those_with_its_key() -> None:
     group.store(owner=0)
     group.join()
     assert [found.offset for found in iter(group.take, None)] == [1]  # 4 and 7 wait behind it
-    assert Progress.decode(group.record).left == [1, 4, 7]
+    assert ShardProgress.decode(group.record).left == [1, 4, 7]
 
 
 def test_messages_published_together_are_remembered_together() -> None:
@@ -99,12 +99,14 @@ def test_messages_published_together_are_remembered_together() -> None:
 
 
 def test_a_record_of_the_first_release_says_what_it_said() -> None:
-    assert Progress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == Progress(7, [], 7, {"x": 2}, 3, ahead=1)
-    written = json.loads(Progress(7, (9,), 12, {"x": 2}, 3).encode())
+    assert ShardProgress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == ShardProgress(
+        7, [], 7, {"x": 2}, 3, ahead=1
+    )
+    written = json.loads(ShardProgress(7, (9,), 12, {"x": 2}, 3).encode())
     assert (written["offset"], written["tries"], written["owner"]) == (7, {"x": 2}, 3)
     for wrong in (b"[]", b"{}", b'{"offset": 1, "tries": {}, "left": "AQ=="}', b'{"offset": 1, "tries": 5}'):
         with pytest.raises(ValueError):
-            Progress.decode(wrong)
+            ShardProgress.decode(wrong)
 
 
 @pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
@@ -112,9 +114,9 @@ def test_what_is_left_fits_into_four_kibibytes(spread: int) -> None:
     rng = random.Random(spread)
     for _ in range(5):
         left = sorted(rng.sample(range(8, 8 + spread * LEFT_MAX + 1), LEFT_MAX))
-        progress = Progress(7, left, 8 + spread * LEFT_MAX)
+        progress = ShardProgress(7, left, 8 + spread * LEFT_MAX)
         assert len(json.loads(progress.encode())["left"]) <= 4096
-        assert Progress.decode(progress.encode()) == progress
+        assert ShardProgress.decode(progress.encode()) == progress
 
 
 def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
@@ -234,7 +236,7 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
 
     def store(owner: int = 7) -> None:
         group.store(owner)
-        left = set(Progress.decode(group.record).left)
+        left = set(ShardProgress.decode(group.record).left)
         stored.update(one.id for one in (by_id[name] for name in since_stored) if one.offset not in left)
         since_stored.clear()
 
@@ -277,7 +279,7 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
             break
     store(owner=0)
     assert set(handled) | set(group.aside) == set(by_id)
-    assert Progress.decode(group.record) == Progress(offset, [], offset)
+    assert ShardProgress.decode(group.record) == ShardProgress(offset, [], offset)
     for key in range(10):
         mine = [name for name in dict.fromkeys(handled) if name.startswith(f"{key:08x}")]
         first = [name for name in mine if name not in group.aside]

@@ -27,10 +27,11 @@ from recipes import (
     QueueStats,
     SessionLostError,
 )
-from recipes._base import queue_search, queue_store
-from recipes._base.safe_writes import finish
 from recipes.client import servertime
 from recipes.client.channel import Channel
+from recipes.client.safe_writes import shielded
+from recipes.queue import search as queue_search
+from recipes.queue import store as queue_store
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import ActAt, Moment, at_every_await
 from tests.recipes.conftest import THROUGH_PROXY, Connect
@@ -329,7 +330,7 @@ async def test_cancelled_at_every_await_of_claim(kv: Client, connect: Connect, m
 
         async def put_when_waited_for() -> None:
             await in_line(observer, 1)
-            await finish(queue.put("x"))  # when cancelled, it is put or not, and not perhaps later
+            await shielded(queue.put("x"))  # when cancelled, it is put or not, and not perhaps later
 
         def make() -> Coroutine[Any, Any, Job]:
             return jobs.claim()

@@ -15,10 +15,12 @@ import pytest
 
 from kvserver.errors import Code
 from kvserver.proto.rpc_pb2 import RangeResponse, TxnResponse
-from recipes import Client, Delete, Job, OutcomeUnknownError, Put, Queue, _slots
-from recipes._base import queue_candidates, queue_head
-from recipes._base.queue_store import Place
+from recipes import Client, Delete, Job, OutcomeUnknownError, Put, Queue
 from recipes.client.channel import Channel
+from recipes.queue import candidates as queue_candidates
+from recipes.queue import head as queue_head
+from recipes.queue import slots as _slots
+from recipes.queue.store import ItemPosition
 from tests.recipes.conftest import Connect
 from tests.support.etcd import GenuineEtcd
 
@@ -111,7 +113,9 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
         assert [job.id for job in await following(300)] == ids[:300]
         requests, keys = meter.each(300)
         gc.collect()
-        remembered = sum(type(one) is Place and one.key.startswith(queue._store.base) for one in gc.get_objects())
+        remembered = sum(
+            type(one) is ItemPosition and one.key.startswith(queue._store.base) for one in gc.get_objects()
+        )
     assert requests <= requests_max
     assert keys <= 5
     assert remembered <= queue_candidates.REMEMBERED_MAX + slots

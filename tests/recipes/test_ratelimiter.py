@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes import AcquireTimeoutError, Client, RateLimiter
-from recipes._base.rate_shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
 from recipes.client.clock import now
+from recipes.ratelimiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
 from recipes.testing import EmbeddedNode
 from tests.recipes.conftest import Connect
 

@@ -11,7 +11,7 @@ import textwrap
 import pytest
 
 from recipes import Client, ClientError, Discovery, NoInstanceError, RegistrationState, Registry, Status
-from recipes._base import mirror
+from recipes._parts import mirror
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import Connect
 

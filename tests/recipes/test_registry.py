@@ -20,7 +20,7 @@ from recipes import (
     SessionState,
     Status,
 )
-from recipes._base import mirror
+from recipes._parts import mirror
 from recipes.balancing import RoundRobin
 from recipes.formats import FormatName, Native
 from recipes.instance import Instance

@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, LeaseNotFoundError, OutcomeUnknownError, Put, UnavailableError
-from recipes._base.safe_writes import commit_once
+from recipes.client.safe_writes import commit_once
 from recipes.errors import NO_SPACE_TEXT
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
-from recipes._base import leased_key
+from recipes._parts import leased_key
 from recipes.client import spare_leases
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment

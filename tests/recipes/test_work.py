@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from recipes import AcquireTimeoutError, Client, JobFailedError, NoResultError, SessionLostError, Work, WorkJob
-from recipes._base import wait_until
+from recipes._parts import wait_until
 from recipes.testing import expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect

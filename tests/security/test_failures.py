@@ -14,7 +14,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, Tls, UnavailableError
-from recipes.ctl import settings, transport
+from recipes.ctl.core import settings, transport
 from tests.security.secured import kvctl, node
 from tests.support.certificates import Pair, bare_certificate
 from tests.support.processes import refusing_port

@@ -37,7 +37,7 @@ The engine puts the parts together, each of which keeps one subject:
 ``member_changes``     membership changes
 ``persistence``        what goes into the log, and when the state is saved
 ``snapshot_transfer``  snapshots of and for other members
-``duties``             what a member does without being asked: publish itself, end leases, compact, raise alarms
+``background_tasks``   what a member does without being asked: publish itself, end leases, compact, raise alarms
 =====================  =================================================================================================
 
 No asyncio, socket, file, clock or randomness may be used here: the simulation runs this very code.
@@ -56,7 +56,7 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
-from kvserver.node.core.duties import Duties
+from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
 from kvserver.node.core.leadership import LeadershipTransfer, LeaderTracker, disk_is_stuck
@@ -126,7 +126,7 @@ class Engine:
         self._leadership_transfer = LeadershipTransfer(raft)
         self._jobs = JobQueue()
         self._snapshots = SnapshotSchedule(machine, settings.snapshot_count)
-        self.duties = Duties(machine, member_id, settings, self.propose, self._propose_duty)
+        self.background_tasks = BackgroundTasks(machine, member_id, settings, self.propose, self._propose_duty)
         self.member_changes = MemberChanges(
             raft,
             machine,
@@ -248,7 +248,7 @@ class Engine:
         under_way = raft.bytes_after(self.machine.applied_index) + self._proposals.forwarded_bytes
         if self.machine.store.size_bytes + under_way + size <= quota:
             return True
-        self.duties.raise_no_space(f"a write of {size} bytes does not fit into --quota-backend-bytes={quota}")
+        self.background_tasks.raise_no_space(f"a write of {size} bytes does not fit into --quota-backend-bytes={quota}")
         return False
 
     def read(self, ready: Reader) -> None:
@@ -373,9 +373,9 @@ class Engine:
             self._removed_ticks += 1
         self.raft.tick()
         if not self._stopped:
-            self.duties.tick(leads=self.leader.is_self)
+            self.background_tasks.tick(leads=self.leader.is_self)
             if self.raft.leader_id:
-                self.duties.publish()
+                self.background_tasks.publish()
         self.member_changes.tick(self.is_leaderless)
         self._reads.tick(self._ticks)
         self._leader_calls.tick()
@@ -454,7 +454,7 @@ class Engine:
         self._leadership_transfer.fail(error)
         self._snapshots.stop(error)
         self._jobs.fail(error)
-        self.duties.stop(error)
+        self.background_tasks.stop(error)
 
     # -- turns ----------------------------------------------------------------------------------------------------
 
@@ -628,7 +628,7 @@ class Engine:
     @property
     def is_serving(self) -> bool:
         """Whether this member serves: it has caught up with the others, and published where clients reach it."""
-        return self.duties.is_published
+        return self.background_tasks.is_published
 
     @property
     def is_writing(self) -> bool:
@@ -789,7 +789,7 @@ class Engine:
         machine.headers.set_term(raft.term)
         if leads and not led:
             machine.lessor.promote(machine.now, self.settings.election_timeout_seconds)
-            self.duties.lead()
+            self.background_tasks.lead()
             log.info("became leader at term %d", raft.term)
         elif led and not leads:
             machine.lessor.demote()
@@ -797,7 +797,7 @@ class Engine:
             log.info("no longer leader at term %d", raft.term)
         self._accepting = leads and not self._stopped
         if raft.leader_id and not self._stopped:
-            self.duties.publish()
+            self.background_tasks.publish()
         self.wake()
 
     def _expire_requests(self) -> None:

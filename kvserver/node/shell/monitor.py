@@ -109,7 +109,7 @@ def node_samples(engine: Engine, monitor: Monitor, quota_bytes: int) -> Callable
             "etcd_debugging_lease_granted_total": machine.leases_granted,
             "etcd_debugging_lease_revoked_total": machine.leases_revoked,
             "etcd_debugging_lease_renewed_total": engine.leases_renewed,
-            "etcd_debugging_server_lease_expired_total": engine.duties.leases_expired,
+            "etcd_debugging_server_lease_expired_total": engine.background_tasks.leases_expired,
             "kvserver_loop_stall_seconds": monitor.stalls,
             "kvserver_gc_pause_seconds": monitor.gc_pauses,
             "kvserver_wal_batch_entries": monitor.batch_entries,

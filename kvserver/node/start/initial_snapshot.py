@@ -49,7 +49,7 @@ PROGRESS_SECONDS = 2.0
 
 UNFINISHED_SUFFIX = ".restoring"
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """Is told how many bytes of how many are done."""
 
 
@@ -67,7 +67,7 @@ class InitialSnapshot:
     path: str
     raise_by: int = RAISE_BY
     needs_digest: bool = True
-    progress: Progress = lambda done, total: None
+    progress: ProgressCallback = lambda done, total: None
 
     def found(self, config: Config, view: ClusterView | None, snapshotter: Snapshotter) -> Identity:
         """Save the file's data as the snapshot that this member begins with, and return who the member is.
@@ -147,7 +147,7 @@ class InitialSnapshot:
             )
 
 
-def counted(chunks: Iterator[bytes], total: int, progress: Progress) -> Iterator[bytes]:
+def counted(chunks: Iterator[bytes], total: int, progress: ProgressCallback) -> Iterator[bytes]:
     """Yield the chunks, and tell how far they are.
 
     Args:

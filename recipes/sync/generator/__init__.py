@@ -1,1 +1,1 @@
-"""Writes the blocking faces; see ``python -m recipes.sync.generator``."""
+"""Writes the blocking proxies; see ``python -m recipes.sync.generator``."""

@@ -1,6 +1,6 @@
-"""Writes the blocking faces: ``python -m recipes.sync.generator``, after a public signature of the recipes changed.
+"""Writes the blocking proxies: ``python -m recipes.sync.generator``, after a public signature of the recipes changed.
 
-Read from the sources, not from the running objects, since annotations and docstrings are what the faces are for. For
+Read from the sources, not from the running objects, since annotations and docstrings are what the proxies are for. For
 each public class that has something asynchronous about it, a class of the same name with the same parameters appears in
 ``recipes/sync/<module>.py``; everything else is the recipes' own. How types translate:
 
@@ -28,26 +28,26 @@ import tempfile
 from pathlib import Path
 
 import recipes
-from recipes.sync.generator.faces import FaceModule
-from recipes.sync.generator.sources import ROOT, Name, definition, needs_face, offered
+from recipes.sync.generator.proxies import ModuleWriter
+from recipes.sync.generator.sources import ROOT, Name, definition, needs_proxy, offered
 
 TARGET = Path(__file__).parent.parent
 
 WRITTEN = "written by :mod:`recipes.sync.generator`"
-"""In the first line of every file of faces."""
+"""In the first line of every file of proxies."""
 
 
 def write_all() -> dict[str, str]:
     """Return every file, by its name, before formatting."""
-    modules: dict[str, FaceModule] = {}
+    modules: dict[str, ModuleWriter] = {}
     texts: dict[str, str] = {}
-    waiting = [name for name in sorted(offered()) if needs_face(name)]
+    waiting = [name for name in sorted(offered()) if needs_proxy(name)]
     known = set(waiting)
     while True:
         for name in waiting:
-            modules.setdefault(name[0], FaceModule(name[0])).wanted.append(name)
+            modules.setdefault(name[0], ModuleWriter(name[0])).wanted.append(name)
         texts = {module.short + ".py": module.write() for module in modules.values()}
-        waiting = sorted({face for module in modules.values() for face in module.faces} - known)
+        waiting = sorted({proxy for module in modules.values() for proxy in module.proxies} - known)
         if not waiting:
             break
         known |= set(waiting)
@@ -55,13 +55,13 @@ def write_all() -> dict[str, str]:
     return texts
 
 
-def write_init(faces: set[Name]) -> str:
+def write_init(proxies: set[Name]) -> str:
     """Return the package's surface: the names of ``recipes``."""
     package = ast.parse((TARGET / "__init__.py").read_text())
     blocking, shared = [], []
     for name in recipes.__all__:
         where = definition(recipes._MODULES[name], name)
-        if where in faces:
+        if where in proxies:
             blocking.append((name, f"recipes.sync.{where[0].rpartition('.')[2]}"))
         else:
             shared.append(name)
@@ -77,7 +77,7 @@ def write_init(faces: set[Name]) -> str:
             *(f"    from {module} import {name}" for name, module in blocking),
             f"__all__ = {sorted([*shared, *(name for name, _ in blocking)])}",
             f"_MODULES = {dict(sorted(blocking))}",
-            '"""Where each blocking face is; every other name is the one of ``recipes``."""',
+            '"""Where each blocking proxy is; every other name is the one of ``recipes``."""',
             "def __getattr__(name: str) -> object:",
             "    if name not in __all__:",
             '        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")',

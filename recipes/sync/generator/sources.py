@@ -12,7 +12,7 @@ import recipes
 
 ROOT = Path(recipes.__file__).parent.parent
 
-NO_FACE = frozenset({"Rpc", "Strategy"})
+NO_PROXY = frozenset({"Rpc", "Strategy"})
 """Left out: the raw protocol, which is asynchronous only, and what users write themselves."""
 
 HIDDEN = frozenset({"after_fork", "rpc", "add_callback", "is_held_by", "loss"})
@@ -218,10 +218,10 @@ _deciding: set[Name] = set()
 
 
 @cache
-def needs_face(name: Name) -> bool:
+def needs_proxy(name: Name) -> bool:
     """Return whether a class has something asynchronous about it, itself or in what it gives."""
     node = class_of(name)
-    if node is None or name[1] in NO_FACE or name[1].startswith("_") or is_event(name) or name[0] == "recipes.errors":
+    if node is None or name[1] in NO_PROXY or name[1].startswith("_") or is_event(name) or name[0] == "recipes.errors":
         return False
     if any(ast.unparse(base) in ("Protocol", "Enum", "StrEnum", "Exception") for base in node.bases):
         return False
@@ -234,7 +234,7 @@ def needs_face(name: Name) -> bool:
             for used in ast.walk(given) if given is not None else ():
                 if isinstance(used, ast.Name):
                     other = definition(member.module, used.id)
-                    if is_event(other) or (other not in _deciding and needs_face(other)):
+                    if is_event(other) or (other not in _deciding and needs_proxy(other)):
                         return True
                 elif ast.unparse(used) == "asyncio.Event":
                     return True

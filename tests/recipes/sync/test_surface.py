@@ -1,4 +1,4 @@
-"""Every name of ``recipes`` has its blocking twin with the same parameters; the faces are what the generator writes."""
+"""Every name of ``recipes`` has its blocking twin with the same parameters, as the generator writes it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import recipes
 import recipes.sync
-from recipes.sync.bridge import Event, Face
+from recipes.sync.bridge import BlockingProxy, Event
 from recipes.sync.generator.__main__ import TARGET, formatted, write_all, written
 from recipes.sync.generator.sources import HIDDEN
 
@@ -23,7 +23,7 @@ BLOCKING_NAMES = {
     "__anext__": "__next__",
 }
 
-FACES = [name for name in recipes.__all__ if getattr(recipes.sync, name) is not getattr(recipes, name)]
+PROXIES = [name for name in recipes.__all__ if getattr(recipes.sync, name) is not getattr(recipes, name)]
 
 
 def test_the_same_names() -> None:
@@ -39,8 +39,8 @@ def members(kind: type) -> Iterator[tuple[str, object]]:
 
 
 def test_what_stays_has_nothing_asynchronous() -> None:
-    assert len(FACES) > 10
-    for name in set(recipes.__all__) - set(FACES):
+    assert len(PROXIES) > 10
+    for name in set(recipes.__all__) - set(PROXIES):
         for key, value in members(getattr(recipes, name)):
             assert not inspect.iscoroutinefunction(value), f"{name}.{key}"
             assert not inspect.isasyncgenfunction(value), f"{name}.{key}"
@@ -57,15 +57,15 @@ def parameters(function: object) -> list[tuple[str, object, object]]:
     ]
 
 
-@pytest.mark.parametrize("name", FACES)
+@pytest.mark.parametrize("name", PROXIES)
 def test_the_same_members_with_the_same_parameters(name: str) -> None:
-    original, face = getattr(recipes, name), getattr(recipes.sync, name)
-    assert issubclass(face, Face)
-    assert inspect.getdoc(face)
-    if "__init__" in vars(face):
-        assert parameters(face.__init__) == parameters(original.__init__)
+    original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
+    assert issubclass(proxy, BlockingProxy)
+    assert inspect.getdoc(proxy)
+    if "__init__" in vars(proxy):
+        assert parameters(proxy.__init__) == parameters(original.__init__)
     for key, value in members(original):
-        twin = inspect.getattr_static(face, BLOCKING_NAMES.get(key, key))
+        twin = inspect.getattr_static(proxy, BLOCKING_NAMES.get(key, key))
         assert isinstance(twin, property) == isinstance(value, property), f"{name}.{key}"
         if not isinstance(value, property):
             assert not inspect.iscoroutinefunction(twin)
@@ -73,7 +73,7 @@ def test_the_same_members_with_the_same_parameters(name: str) -> None:
 
 
 def test_no_any_on_the_surface() -> None:
-    for name in FACES:
+    for name in PROXIES:
         source = Path(inspect.getfile(getattr(recipes.sync, name))).read_text()
         assert "Any" not in source
 

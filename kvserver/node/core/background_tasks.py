@@ -1,0 +1,302 @@
+"""What a member does without being asked, by proposing it.
+
+Every member publishes its name and client URLs, raises the alarm when the store outgrows its quota, and tells of the
+tokens that users used there. The leader also ends leases and tokens whose time is over, compacts history by itself
+(``--auto-compaction-mode``, ``--auto-compaction-retention``), and raises the version that the members agree on.
+
+What only the leader may decide is proposed by ``propose_duty``: such a proposal ends with the leader's term, and the
+next leader decides anew.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+
+from kvserver import errors, limits
+from kvserver.errors import KvError
+from kvserver.node.core import formats
+from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_users, next_version
+from kvserver.node.core.settings import EngineSettings
+from kvserver.node.core.state_machine import StateMachine
+from kvserver.node.core.transport import Done, Result
+from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest, LeaseRevokeRequest, Member
+
+log = logging.getLogger(__name__)
+
+HOUR_SECONDS = 3600.0
+NOTES_A_PERIOD = 10
+"""How often a period the automatic compaction notes the revision."""
+REVISION_INTERVAL_SECONDS = 300.0
+"""How often the automatic compaction looks when it keeps a number of revisions."""
+
+Propose = Callable[[bytes, bytes, object, Done | None], None]
+"""Kind, serialized request, request, completion."""
+
+
+class BackgroundTasks:
+    """The proposals that one member makes by itself.
+
+    Args:
+        machine: the state that is looked after.
+        member_id: this member.
+        settings: the quota, the limits of expiry, how to compact.
+        propose: proposes what any member may propose, and sees it through elections.
+        propose_duty: proposes what only the leader may propose, for as long as this member leads.
+    """
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        member_id: int,
+        settings: EngineSettings,
+        propose: Propose,
+        propose_duty: Propose,
+    ) -> None:
+        self._machine = machine
+        self._member_id = member_id
+        self._settings = settings
+        self._propose = propose
+        self._propose_duty = propose_duty
+        self._revoking: set[int] = set()
+        self._judged_at = 0.0
+        self._patience = 0
+        self._compactor = AutoCompactor(settings.auto_compaction_period_seconds, settings.auto_compaction_revisions)
+        self._space_alarm_proposed = False
+        self._publishing = False
+        self._ending_tokens = False
+        self._version_proposed = False
+        self.release_of: ReleaseOf = lambda member_id: settings.cluster_version
+        """Which release another member runs; the shell knows, from the connections."""
+        self.client_urls: tuple[str, ...] = ()
+        self.is_published = False
+        """Whether the cluster knows where clients reach this member; it has caught up by then."""
+        self.leases_expired = 0
+        self._wanting_users: list[tuple[Callable[[KvError | None], None], float]] = []
+
+    def tick(self, *, leads: bool) -> None:
+        """Do what is due."""
+        if leads:
+            self._revoke_expired()
+            self._agree_on_version()
+        self._compact(leads=leads)
+        self._watch_space()
+        if self._machine.auth.enabled:
+            self._keep_tokens(leads=leads)
+        if self._wanting_users:
+            self._serve_users()
+
+    def lead(self) -> None:
+        """Begin to lead."""
+        self._revoking.clear()
+        self._judged_at = self._machine.now
+        self._version_proposed = False
+        self._agree_on_version()
+
+    def await_users(self, ready: Callable[[KvError | None], None]) -> None:
+        """Call ``ready`` once all members are known to understand users, or with an error if that does not come.
+
+        Members agree on their version within a second after a cluster was founded. A member of an older release, or one
+        that nobody has heard of, keeps them from it.
+        """
+        self._wanting_users.append((ready, self._machine.now + limits.USERS_WAIT_SECONDS))
+        self._serve_users()
+
+    def _serve_users(self) -> None:
+        waiting, self._wanting_users = self._wanting_users, []
+        are_known = knows_users(self._machine.membership.cluster_version)
+        may_come = can_know_users(self._releases())
+        for ready, until in waiting:
+            if are_known:
+                ready(None)
+            elif may_come and self._machine.now < until:
+                self._wanting_users.append((ready, until))
+            else:
+                ready(errors.UsersTooEarlyError())
+
+    def stop(self, error: KvError) -> None:
+        """Answer all who wait."""
+        waiting, self._wanting_users = self._wanting_users, []
+        for ready, _ in waiting:
+            ready(error)
+
+    def _releases(self) -> list[str]:
+        """Return what each member runs; empty for one that has not been heard of."""
+        members = self._machine.membership.members()
+        others = [member.member_id for member in members if member.member_id != self._member_id]
+        return [self._settings.cluster_version, *map(self.release_of, others)]
+
+    def _agree_on_version(self) -> None:
+        """Propose a newer cluster version as soon as every member runs a release that understands it."""
+        membership = self._machine.membership
+        if self._version_proposed or membership.cluster_version == self._settings.cluster_version:
+            return
+        version = next_version(membership.cluster_version, self._releases())
+        if not version:
+            return
+
+        def done(result: Result) -> None:
+            self._version_proposed = False
+
+        self._version_proposed = True
+        self._propose_duty(formats.CLUSTER_VERSION, version.encode(), version, done)
+
+    def publish(self) -> None:
+        """Publish this member's name and client URLs, once in its life, as soon as it is known to be a member."""
+        if self.is_published or self._publishing or self._machine.membership.get(self._member_id) is None:
+            return
+
+        def done(result: Result) -> None:
+            self._publishing = False
+            self.is_published = not isinstance(result, KvError)
+
+        self._publishing = True
+        message = Member(ID=self._member_id, name=self._settings.name, clientURLs=self.client_urls)
+        self._propose(formats.MEMBER_PUBLISH, message.SerializeToString(), message, done)
+
+    def _revoke_expired(self) -> None:
+        """Propose the revoke of leases whose time is over: expiry is decided here, by the leader, and nowhere else."""
+        machine = self._machine
+        if machine.corrupt:
+            return  # it would be refused
+        if self._stood_still():
+            return
+        for lease_id in machine.lessor.expired(machine.now, self._settings.lease_revokes_per_tick):
+            if lease_id in self._revoking:
+                continue
+            self._revoking.add(lease_id)
+            request = LeaseRevokeRequest(ID=lease_id)
+            kind = self._machine.as_cluster(formats.LEASE_REVOKE)
+            self._propose_duty(kind, request.SerializeToString(), request, self._revoked(lease_id))
+
+    def _stood_still(self) -> bool:
+        """Return whether this member stood still lately: renewals that were sent in time may still be unread."""
+        now = self._machine.now
+        stood = now - self._judged_at
+        self._judged_at = now
+        if self._patience:
+            self._patience -= 1
+        elif stood > self._settings.election_timeout_seconds:
+            self._patience = self._settings.election_ticks
+            log.warning("stood still for %.1f s: leases end a little later, so that renewals can come in", stood)
+        return self._patience > 0
+
+    def _revoked(self, lease_id: int) -> Done:
+        def done(result: Result) -> None:
+            self._revoking.discard(lease_id)
+            if not isinstance(result, KvError):
+                self.leases_expired += 1
+            elif not isinstance(result, errors.LeaseNotFoundError):
+                log.warning("could not revoke the expired lease %x, will try again: %s", lease_id, result)
+
+        return done
+
+    def _compact(self, *, leads: bool) -> None:
+        store = self._machine.store
+        revision = self._compactor.due(self._machine.now, store.revision, store.compact_revision)
+        if revision and leads:
+            request = CompactionRequest(revision=revision)
+            kind = self._machine.as_cluster(formats.COMPACT)
+            self._propose_duty(kind, request.SerializeToString(), request, _log_compaction(revision))
+
+    def _keep_tokens(self, *, leads: bool) -> None:
+        """Tell the other members which tokens are used here; as the leader, end those that nobody uses."""
+        tokens, now = self._machine.auth.tokens, self._machine.now
+        uses = tokens.take_untold(now, limits.TOKENS_A_ENTRY_MAX)
+        if uses:
+            self._propose(formats.TOKENS_USED, formats.encode_uses(uses), None, None)
+        if not leads or self._ending_tokens:
+            return
+        idle = tokens.idle(now, limits.TOKENS_A_ENTRY_MAX)
+        if idle:
+
+            def done(result: Result) -> None:
+                self._ending_tokens = False
+
+            self._ending_tokens = True
+            self._propose_duty(formats.TOKENS_ENDED, b"".join(idle), None, done)
+
+    def _watch_space(self) -> None:
+        """Raise NOSPACE when the store has outgrown its quota; it stays until an operator disarms it."""
+        size = self._machine.store.size_bytes
+        if size > self._settings.quota_bytes:
+            self.raise_no_space(f"the store's {size} bytes exceed --quota-backend-bytes")
+
+    def raise_no_space(self, reason: str) -> None:
+        """Raise NOSPACE, unless it is raised already or about to be."""
+        if self._machine.no_space or self._space_alarm_proposed:
+            return
+
+        def done(result: Result) -> None:
+            self._space_alarm_proposed = False
+
+        self._space_alarm_proposed = True
+        request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._member_id, alarm=NOSPACE)
+        log.warning("no space: %s", reason)
+        self._propose(self._machine.as_cluster(formats.ALARM), request.SerializeToString(), request, done)
+
+
+def _log_compaction(revision: int) -> Done:
+    def done(result: Result) -> None:
+        if isinstance(result, KvError):
+            log.info("automatic compaction to revision %d: %s", revision, result)
+        else:
+            log.info("compacted automatically to revision %d", revision)
+
+    return done
+
+
+class AutoCompactor:
+    """Decides when history is compacted automatically.
+
+    Every member takes its notes, so that a new leader goes on where the last one was.
+
+    - *periodic*: keeps the history of the last ``period``. The revision is noted ten times a period (every six minutes
+      when the period is an hour or longer). Once the notes reach back a whole period, history below the oldest goes.
+    - *revision*: keeps the last n revisions; looks every five minutes.
+
+    Args:
+        period_seconds: history to keep in periodic mode; 0 when that mode is off.
+        revisions: revisions to keep in revision mode; 0 when that mode is off.
+    """
+
+    def __init__(self, period_seconds: float = 0.0, revisions: int = 0) -> None:
+        self._period = period_seconds
+        self._revisions = revisions
+        self._interval = (
+            min(period_seconds, HOUR_SECONDS) / NOTES_A_PERIOD if period_seconds else REVISION_INTERVAL_SECONDS
+        )
+        self._next: float | None = None
+        self._notes: deque[tuple[float, int]] = deque()
+
+    @property
+    def enabled(self) -> bool:
+        """Whether there is anything to do."""
+        return self._period > 0 or self._revisions > 0
+
+    def due(self, now: float, revision: int, compacted: int = 0) -> int:
+        """Return the revision to compact to, or 0.
+
+        Args:
+            now: monotonic seconds.
+            revision: the store's current revision.
+            compacted: the revision up to which it is compacted.
+        """
+        if not self.enabled:
+            return 0
+        if self._next is None:
+            self._next = now + self._interval
+            self._notes.append((now, revision))
+            return 0
+        if now < self._next:
+            return 0
+        self._next = now + self._interval
+        if self._revisions:
+            target = revision - self._revisions
+        else:
+            self._notes.append((now, revision))
+            target = 0
+            while self._notes[0][0] <= now - self._period:
+                target = self._notes.popleft()[1]
+        return target if target > max(compacted, 1) else 0

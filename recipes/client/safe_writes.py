@@ -1,0 +1,146 @@
+"""Writes that leave no doubt behind: after a cancellation, and after a lost answer.
+
+A write that is given up half-way leaves an unknown behind: a key, a lease. So the steps of recipes that change the
+store run through :func:`shielded`: a cancellation waits until the step's outcome is known, and then takes its course,
+with the caller's ``except`` and ``finally`` undoing what was done. That nobody has to wait for servers that are away is
+the affair of the calls around these steps, see :mod:`recipes.client.in_time`.
+
+The client never repeats a write whose outcome is unknown. :func:`commit_once` does, for a txn that creates a key which
+nothing else creates: an attempt that finds the key knows that an earlier attempt arrived. From the first lost answer on
+no failure of a later attempt says that nothing happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from recipes._base.arguments import in_seconds
+from recipes.client.backoff import Backoff
+from recipes.client.client import Client
+from recipes.client.clock import now
+from recipes.client.keys import to_bytes
+from recipes.client.txn import Compare, CreateRevision, Get, Operation
+from recipes.client.unfinished import CUT_OFF
+from recipes.errors import (
+    NO_SPACE_TEXT,
+    ClientError,
+    DeadlineExceededError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+def fence(client: Client, key: str | bytes, token: int) -> Compare:
+    """Return the condition that a key is still the one created at revision ``token``.
+
+    It means the same key in a txn of any client, whatever that one's namespace.
+    """
+    compare = CreateRevision(client.namespace + to_bytes(key)) == token
+    return replace(compare, absolute=True)
+
+
+async def shielded(work: Coroutine[Any, Any, T]) -> T:
+    """Run a step that writes to its end; a cancellation of the caller is raised after it, and its result is dropped.
+
+    For steps within :func:`~recipes.client.in_time.opening` and :func:`~recipes.client.in_time.closing`. ``work`` must
+    be bounded in time, and store in an object what its caller needs to know for undoing it.
+    """
+    task = asyncio.get_running_loop().create_task(work)
+    cancelled: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait({task})
+        except asyncio.CancelledError as error:
+            cancelled = error
+            if error.args == (CUT_OFF,):
+                task.cancel(CUT_OFF)
+    if cancelled is not None:
+        if not task.cancelled():
+            task.exception()  # seen; the cancellation takes precedence
+        raise cancelled
+    return task.result()
+
+
+async def commit_once(
+    client: Client,
+    marker: str,
+    then: Sequence[Operation],
+    *,
+    when: Sequence[Compare] = (),
+    timeout: float | timedelta | None = None,
+    id: str = "",
+) -> int | None:
+    """Run a txn that creates ``marker``; repeat it when its answer is lost.
+
+    Args:
+        client: The client.
+        marker: A key with a name that nobody else ever uses; ``then`` must put it.
+        then: What to do.
+        when: Conditions.
+        timeout: Seconds to try; the client's default when None.
+        id: What the caller can repeat the txn with, for the error.
+
+    Returns:
+        The revision at which it happened; None when the conditions did not hold, and then it never happens.
+
+    Raises:
+        OutcomeUnknownError: it may or may not have happened.
+        ClientError: the servers refused, or could not be reached; it did not happen.
+    """
+    deadline = now() + (client._core.config.timeout_seconds if timeout is None else in_seconds(timeout))
+    backoff = Backoff()
+    doubt: ClientError | None = None
+    while True:
+        try:
+            result = await client.txn(
+                when=[CreateRevision(marker) == 0, *when],
+                then=then,
+                otherwise=[Get(marker, keys_only=True)],
+                timeout=_until(deadline),
+            )
+        except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
+            if isinstance(error, OutcomeUnknownError):
+                doubt = error
+            failed: ClientError = error
+        except ClientError as error:
+            if error.message == NO_SPACE_TEXT:
+                try:
+                    done = await client.range(marker, keys_only=True, timeout=_until(deadline))
+                except ClientError:
+                    doubt = doubt or error
+                else:
+                    if done.first is not None:
+                        return done.first.create_revision
+            if doubt is None:
+                raise
+            raise _unknown(doubt, id) from error
+        else:
+            if result.succeeded:
+                return result.revision
+            earlier = result.range(0).first
+            return None if earlier is None else earlier.create_revision
+        if doubt is None:
+            raise failed
+        pause = backoff.next()
+        if now() + pause >= deadline:
+            raise _unknown(doubt, id) from failed
+        logger.info("%s: %s; asking again", marker, failed)
+        await asyncio.sleep(pause)
+
+
+def _until(deadline: float) -> float:
+    return max(0.05, deadline - now())
+
+
+def _unknown(doubt: ClientError, id: str) -> OutcomeUnknownError:
+    hint = f"; repeat the call with id={id!r}, which does nothing if it has happened" if id else ""
+    return OutcomeUnknownError(doubt.code, doubt.message + hint, id=id)

@@ -1,0 +1,272 @@
+"""``config``: history, diff, publish, rollback, and staged releases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TypeVar, cast
+
+from kvserver.errors import Code
+from kvserver.textfile import decode_text
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.config.document import DocumentFormat, format_of
+from recipes.config.records import ConfigVersion
+from recipes.config.reports import ConfigRefusal
+from recipes.config.schema import schema_key
+from recipes.config.store import ConfigStore
+from recipes.ctl.core.application import connected, show
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.errors import ClientError, ConfigInvalidError
+
+T = TypeVar("T")
+
+
+def history(invocation: Invocation) -> None:
+    """Print the versions."""
+    _arguments(invocation, 1, 1, "one key")
+    limit = invocation.flags.number("limit")
+
+    async def read(store: ConfigStore) -> list[dict[str, Json]]:
+        refused: dict[int, list[Json]] = {}
+        for refusal in await store.refusals():
+            refused.setdefault(refusal.version, []).append(f"{refusal.instance}: {refusal.reason}")
+        return [
+            {**_record(store, entry), "refused": refused.get(entry.version, [])}
+            for entry in await store.history(limit=limit)
+        ]
+
+    records = _with_store(invocation, read)
+    columns = ["version", "action", "when", "who", "why"]
+    if any(record["refused"] for record in records):
+        columns.append("refused")
+    show(invocation, records, columns)
+    if not records:
+        invocation.complain(f"there is no configuration at {_full_key(invocation)}{_elsewhere(invocation)}")
+
+
+def _record(store: ConfigStore, entry: ConfigVersion) -> dict[str, Json]:
+    return {
+        "version": entry.version,
+        "action": entry.action.value,
+        "when": None if entry.when is None else entry.when.isoformat(),
+        "who": entry.who,
+        "why": entry.why,
+        "source": entry.source or None,
+        "document": store.show(entry),
+    }
+
+
+def diff(invocation: Invocation) -> None:
+    """Print how two versions differ."""
+    _arguments(invocation, 2, 3, "a key, a version, and another one or none for the version in force")
+    old, *others = (_version(word) for word in invocation.words[1:])
+    difference = _with_store(invocation, lambda store: store.diff(old, others[0] if others else None))
+    if invocation.printer().name == "json":
+        show(invocation, [{"diff": difference}], ("diff",))
+    elif difference:
+        invocation.line(difference)
+
+
+def publish(invocation: Invocation) -> None:
+    """Store a document."""
+    document = _document(invocation)
+    why, who = _reason(invocation)
+    expected = invocation.flags.number("expect")
+    if expected < 0 and "expect" in invocation.flags.given:
+        raise bad_args(f"--expect={expected}: give a version, or 0 for none")
+
+    async def change(store: ConfigStore) -> int:
+        return await store.publish(document, why=why, who=who, expect_version=None if expected < 0 else expected)
+
+    _change(invocation, "published", change, document)
+
+
+def rollback(invocation: Invocation) -> None:
+    """Store an old version anew."""
+    _arguments(invocation, 2, 2, "a key and a version")
+    old = _version(invocation.words[1])
+    why, who = _reason(invocation)
+    _change(invocation, "rolled back", lambda store: store.rollback(old, why=why, who=who))
+
+
+def stage(invocation: Invocation) -> None:
+    """Give a document to some."""
+    document = _document(invocation)
+    why, who = _reason(invocation)
+    labels: dict[str, str] = {}
+    for word in invocation.flags.texts("label"):
+        name, equals, label = word.partition("=")
+        if not name or not equals:
+            raise bad_args(f"--label={word}: give name=value")
+        labels[name] = label
+    try:
+        percent = float(invocation.flags.text("percent"))
+    except ValueError:
+        raise bad_args(f"--percent={invocation.flags.text('percent')}: give a number above 0, at most 100") from None
+
+    async def change(store: ConfigStore) -> int:
+        return await store.stage(document, percent=percent, labels=labels, why=why, who=who)
+
+    _change(invocation, "staged", change, document)
+
+
+def promote(invocation: Invocation) -> None:
+    """Give the staged document to all."""
+    _arguments(invocation, 1, 1, "one key")
+    why, who = _reason(invocation)
+    _change(invocation, "promoted", lambda store: store.promote(why=why, who=who))
+
+
+def abort(invocation: Invocation) -> None:
+    """Withdraw the staged document."""
+    _arguments(invocation, 1, 1, "one key")
+    why, who = _reason(invocation)
+    _with_store(invocation, lambda store: store.abort(why=why, who=who))
+    _done(invocation, "aborted", None)
+
+
+def _change(
+    invocation: Invocation,
+    done: str,
+    change: Callable[[ConfigStore], Coroutine[None, None, int]],
+    document: str | None = None,
+) -> None:
+    """Change the configuration, and say who refuses the new version.
+
+    Args:
+        invocation: The command.
+        done: What was done, in a word or two.
+        change: Makes the change; returns the new version.
+        document: The new document, to be checked before; None for one that was stored before.
+
+    Raises:
+        CommandError: the change failed, or instances refused the new version.
+    """
+    seconds = invocation.flags.seconds("wait")
+
+    async def work(store: ConfigStore) -> tuple[int, list[ConfigRefusal]]:
+        has_schema = await _check(invocation, store, document)
+        if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
+            invocation.complain(f"{store.key} is new{_elsewhere(invocation)}")
+        version = await change(store)
+        # Without a schema there is no program that would tell.
+        return version, await store.wait_refusals(version, seconds=seconds) if has_schema and seconds > 0 else []
+
+    version, refusals = _with_store(invocation, work)
+    _done(invocation, done, version)
+    if refusals:
+        told = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
+        raise CommandError(EXIT_ERROR, f"version {version} was refused, and these stay with what they had:{told}")
+
+
+async def _check(invocation: Invocation, store: ConfigStore, document: str | None) -> bool:
+    """Refuse what programs would refuse, and name fields that they would pass over; return whether there is a schema.
+
+    Raises:
+        CommandError: the document does not fit the schema.
+    """
+    try:
+        if document is None:
+            return await store.schema() is not None
+        report = await store.check(document)
+    except ClientError as error:
+        if error.code != Code.PERMISSION_DENIED:
+            raise
+        return False  # who may change the configuration may not see all that is beside it
+    if report.problems and not invocation.flags.on("unchecked"):
+        told = "".join(f"\n  {problem}" for problem in report.problems)
+        raise CommandError(
+            EXIT_ERROR,
+            f"not stored: programs would refuse it, by the schema in {schema_key(store.key)}:{told}"
+            f"\n--unchecked stores it all the same",
+        )
+    for name, meant in report.unknown_fields.items():
+        hint = f": did you mean {meant!r}?" if meant else ""
+        invocation.complain(f"warning: {name!r} is no field that programs know, so it has no effect{hint}")
+    if document.strip() == "":
+        invocation.complain("warning: the document is empty, so every field has its default")
+    for name in report.repeated_fields:
+        invocation.complain(f"warning: {name!r} stands twice, and the last one counts")
+    return report.has_schema
+
+
+def _full_key(invocation: Invocation) -> str:
+    return invocation.flags.text("namespace") + invocation.words[0]
+
+
+def _elsewhere(invocation: Invocation) -> str:
+    """Return where else a configuration may be."""
+    if invocation.flags.text("namespace"):
+        return ""
+    return ": if the program's client has a namespace, give it with --namespace"
+
+
+def _with_store(invocation: Invocation, work: Callable[[ConfigStore], Coroutine[None, None, T]]) -> T:
+    flags = invocation.flags
+    format = flags.text("format")
+    if format not in ("", "json", "yaml", "toml"):
+        raise bad_args(f"--format={format}: give json, yaml or toml")
+
+    async def run(client: Client) -> T:
+        chosen = cast("DocumentFormat | None", format or None)
+        store = ConfigStore(client, invocation.words[0], format=chosen, tree=flags.on("tree"))
+        try:
+            return await work(store)
+        except ConfigInvalidError as error:
+            raise CommandError(EXIT_ERROR, f"{error}{_other_format(invocation)}") from None
+
+    return connected(invocation, run)
+
+
+def _other_format(invocation: Invocation) -> str:
+    """Return what to add to a refusal when the file's name speaks of another format than the key's."""
+    key, *files = invocation.words
+    flags = invocation.flags
+    if flags.text("format") or flags.on("tree") or not files or invocation.command.name not in ("publish", "stage"):
+        return ""
+    read_as, written = format_of(key), format_of(files[0])
+    if read_as == written:
+        return ""
+    return (
+        f". Programs read {key} as {read_as.upper()}, by the key's ending, and {files[0]} is {written.upper()}: "
+        f"publish it as {key}.{written}, or give --format={written} here and format={written!r} in the programs"
+    )
+
+
+def _arguments(invocation: Invocation, least: int, most: int, expected: str) -> None:
+    if not least <= len(invocation.words) <= most:
+        raise bad_args(f"config {invocation.command.name} takes {expected}")
+
+
+def _version(word: str) -> int:
+    if not word.isascii() or not word.isdecimal() or int(word) == 0:
+        raise bad_args(f"{word!r} is no version: give a number that 'config history' lists")
+    return int(word)
+
+
+def _document(invocation: Invocation) -> str:
+    _arguments(invocation, 1, 2, "a key and a file, or the document from stdin")
+    source = invocation.words[1] if len(invocation.words) > 1 else "-"
+    try:
+        if source == "-":
+            return decode_text(invocation.stdin.read())
+        with open(source, "rb") as file:
+            return decode_text(file.read())
+    except OSError as error:
+        raise CommandError(EXIT_ERROR, f"{source}: {error.strerror or error}") from None
+    except ValueError as error:
+        raise CommandError(EXIT_ERROR, f"{'the document' if source == '-' else source}: {error}") from None
+
+
+def _reason(invocation: Invocation) -> tuple[str, str | None]:
+    return invocation.flags.text("why"), invocation.flags.text("who") or None
+
+
+def _done(invocation: Invocation, what: str, version: int | None) -> None:
+    if invocation.printer().name == "json":
+        show(invocation, [{"key": invocation.words[0], "done": what, "version": version}], ())
+    elif version is None:
+        invocation.line(f"{invocation.words[0]}: {what}")
+    else:
+        invocation.line(f"{invocation.words[0]}: {what}, version {version}")

@@ -1,0 +1,125 @@
+"""``console``: the cluster in a browser."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+import ssl
+import sys
+import webbrowser
+from dataclasses import replace
+
+from recipes.console.connection import Connection
+from recipes.console.options import Options, parse_listen
+from recipes.console.server import Console
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.settings import credentials_of, endpoints_of, http_tls_context, tls_context
+
+
+def run(invocation: Invocation) -> None:
+    """Serve the console until Ctrl-C."""
+    if invocation.words:
+        raise bad_args("console takes no arguments: --listen says where it listens")
+    invocation.read_environment()
+    flags = invocation.flags
+    try:
+        host, port = parse_listen(flags.text("listen"))
+    except ValueError as error:
+        raise bad_args(f"--listen={flags.text('listen')}: {error}") from None
+    credentials = credentials_of(invocation)
+    connection = Connection(
+        tuple(endpoints_of(flags)),
+        timeout=invocation.timeout,
+        dial_timeout=flags.seconds("dial-timeout"),
+        tls=tls_context(flags),
+        http_tls=http_tls_context(flags),
+        user=None if credentials is None else credentials.user,
+        password="" if credentials is None else credentials.password,
+        must_sign_in=flags.on("sign-in") and credentials is None,
+    )
+    cert_file, key_file = flags.text("cert-file"), flags.text("key-file")
+    _check_certificate(cert_file, key_file)
+    options = Options(
+        host,
+        port,
+        read_only=flags.on("read-only"),
+        allow_writes=flags.on("allow-writes"),
+        names=tuple(flags.texts("allow-host")),
+        cert_file=cert_file,
+        key_file=key_file,
+    )
+    if not (options.is_local or cert_file):
+        invocation.complain(
+            "Other machines reach this console without encryption, and passwords pass in the clear too: "
+            "give --cert-file and --key-file, or put a proxy with TLS before it"
+        )
+    try:
+        asyncio.run(_serve(invocation, connection, options))
+    except OSError as error:
+        raise CommandError(
+            EXIT_ERROR,
+            f"cannot listen on {host}:{port}: {error.strerror or error}; --listen={host}:0 takes a free port",
+        ) from None
+
+
+def _check_certificate(cert_file: str, key_file: str) -> None:
+    """Raise what is wrong with the certificate for browsers before the first of them finds out."""
+    if bool(cert_file) != bool(key_file):
+        raise bad_args("--cert-file and --key-file belong together")
+    if not cert_file:
+        return
+
+    def no_passphrase() -> str:
+        raise bad_args(
+            f"--key-file={key_file}: the key is encrypted; give one that is not, readable by this user alone"
+        )
+
+    try:
+        for name in (cert_file, key_file):
+            with open(name, "rb"):
+                pass
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file, no_passphrase)
+    except ssl.SSLError as error:
+        reason = f"no certificate that fits --key-file={key_file} ({error.reason})"
+        raise bad_args(f"--cert-file={cert_file}: {reason}") from None
+    except OSError as error:
+        raise bad_args(f"{error.filename}: {(error.strerror or str(error)).lower()}") from None
+
+
+async def _serve(invocation: Invocation, connection: Connection, options: Options) -> None:
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, stop.set)
+    if invocation.flags.on("attached"):
+        loop.add_reader(invocation.stdin, _end_with, invocation.stdin.fileno(), stop)
+    async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
+        invocation.line(f"The console is at {console.url} (Ctrl-C ends it)")
+        invocation.stdout.flush()
+        if invocation.flags.on("open") and _has_display():
+            await asyncio.to_thread(webbrowser.open, console.url)
+        await stop.wait()
+
+
+def _end_with(source: int, stop: asyncio.Event) -> None:
+    if not os.read(source, 4096):
+        stop.set()
+
+
+async def _started(connection: Connection, options: Options, *, is_fixed: bool) -> Console:
+    """Return the console; where nobody chose a port and the usual one is taken, on a free one."""
+    try:
+        return await Console(connection, options).start()
+    except OSError as error:
+        if is_fixed or error.errno != errno.EADDRINUSE:
+            raise
+        return await Console(connection, replace(options, port=0)).start()
+
+
+def _has_display() -> bool:
+    """Return whether there is a screen with somebody in front of it: on a terminal alone, text browsers would open."""
+    on_screen = sys.platform != "linux" or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
+    return on_screen and sys.stdout.isatty()

@@ -1,0 +1,42 @@
+"""``once``: what is to happen once, and how that went."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.leases import lives_of
+from recipes.once import Record as Work
+
+ROOT = "once/"
+END = "/record"
+
+Record = dict[str, Json]
+
+
+def run(invocation: Invocation) -> None:
+    """Print what was begun, failed or is done: all of it, or what has one name."""
+    name = one_name(invocation, "name")
+    found = connected(invocation, lambda client: _records(client, name))
+    show(invocation, found, ("name", "state", "owner", "text", "seconds_left"))
+
+
+async def _records(client: Client, name: str | None) -> list[Record]:
+    found = [item async for item in client.scan(ROOT if name is None else f"{ROOT}{name}{END}")]
+    lives = await lives_of(client, (item.lease_id for item in found))
+    records: list[Record] = []
+    for item in found:
+        if not item.key.endswith(END):
+            continue
+        work = Work.decode(item)
+        records.append(
+            {
+                "name": item.key.removeprefix(ROOT).removesuffix(END),
+                "state": work.state,
+                "owner": work.owner,
+                "text": work.text,
+                "seconds_left": lives[item.lease_id].left if item.lease_id else None,
+            }
+        )
+    return records

@@ -1,0 +1,62 @@
+"""``queue``: what work queues hold, and what they gave up."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.work_queues import work_queues
+from recipes.queue import Queue
+
+Record = dict[str, Json]
+
+
+def run(invocation: Invocation) -> None:
+    """Print the queues, or the dead letters of one."""
+    name = one_name(invocation, "queue")
+    if name is None:
+        counts = ("ready", "delayed", "claimed", "dead", "waiting")
+        show(invocation, connected(invocation, _queues), ("queue", *counts))
+    else:
+        columns = ("id", "priority", "tries", "error", "value")
+        show(invocation, connected(invocation, lambda client: _dead(client, name)), columns)
+
+
+def retry(invocation: Invocation) -> None:
+    """Put dead letters of a queue back."""
+    if not invocation.words:
+        raise bad_args("queue retry needs the name of a queue, and takes the ids of dead letters")
+    name, *ids = invocation.words
+    count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
+    if count < len(set(ids)):
+        raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} put back: the others are no dead letters of {name}")
+    invocation.line(f"{name}: {count} put back")
+
+
+async def _queues(client: Client) -> list[Record]:
+    return [
+        {
+            "queue": name,
+            "ready": stats.ready,
+            "delayed": stats.delayed,
+            "claimed": stats.claimed,
+            "dead": stats.dead,
+            "waiting": stats.waiting,
+        }
+        for name, stats in await work_queues(client)
+    ]
+
+
+async def _dead(client: Client, name: str) -> list[Record]:
+    return [
+        {
+            "id": item.id,
+            "priority": item.priority,
+            "tries": item.tries,
+            "error": item.error,
+            "value": item.value.decode(errors="replace"),
+        }
+        for item in await Queue(client, name).dead_letters()
+    ]

@@ -1,0 +1,58 @@
+"""``services``: who is registered."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.formats import Format, Native, format_of
+from recipes.inventory.leases import lives_of
+from recipes.inventory.services import instances, services
+
+Record = dict[str, Json]
+
+
+def run(invocation: Invocation) -> None:
+    """Print the services, or the instances of one."""
+    service = one_name(invocation, "service")
+    name = invocation.flags.text("format")
+    try:
+        format = format_of(name)  # type: ignore[arg-type]
+    except ValueError:
+        raise bad_args(f'--format={name}: give "native", "grpc-naming" or "skydns"') from None
+    if service is not None:
+        columns = ("id", "address", "status", "weight", "version", "tags", "metadata", "seconds_left")
+        show(invocation, connected(invocation, lambda client: _instances(client, format, service)), columns)
+    elif isinstance(format, Native):
+        show(invocation, connected(invocation, _services), ("service", "instances", "up"))
+    else:
+        raise bad_args(f"services in the format {name} cannot be listed: name one")
+
+
+async def _services(client: Client) -> list[Record]:
+    return [{"service": one.name, "instances": one.instances, "up": one.up} for one in await services(client)]
+
+
+async def _instances(client: Client, format: Format, service: str) -> list[Record]:
+    found = await instances(client, service, format)
+    lives = await lives_of(client, (one.lease_id for one in found))
+    records: list[Record] = []
+    for one in found:
+        life = lives.get(one.lease_id)
+        record: Record = {"service": service, "id": one.id, "seconds_left": None if life is None else life.left}
+        if one.instance is None:
+            record |= dict.fromkeys(("address", "status", "weight", "version", "tags"))
+            record |= {"status": "unreadable", "metadata": {"error": one.problem}}
+        else:
+            record |= {
+                "address": one.instance.address,
+                "status": one.instance.status.value,
+                "weight": one.instance.weight,
+                "version": one.instance.version,
+                "tags": list(one.instance.tags),
+                "metadata": dict(one.instance.metadata),
+            }
+        records.append(record)
+    return records

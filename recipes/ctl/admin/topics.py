@@ -1,0 +1,87 @@
+"""``topics``: what topics hold, and how far their consumer groups are."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.topics import shards, topics
+from recipes.subscriber import TopicKeys
+from recipes.topic import Topic
+
+Record = dict[str, Json]
+
+
+def run(invocation: Invocation) -> None:
+    """Print the topics, or the groups of one."""
+    topic = one_name(invocation, "topic")
+    if topic is None:
+        columns = ("topic", "messages", "oldest", "newest", "gone", "groups")
+        show(invocation, connected(invocation, _topics), columns)
+    else:
+        columns = ("group", "shard", "offset", "waiting", "failing", "dead")
+        show(invocation, connected(invocation, lambda client: _groups(client, TopicKeys(topic))), columns)
+
+
+def dead(invocation: Invocation) -> None:
+    """Print the dead letters of a consumer group."""
+    if len(invocation.words) != 2:
+        raise bad_args("topics dead needs the names of a topic and of a consumer group")
+    name, group = invocation.words
+    found = connected(invocation, lambda client: _dead(client, name, group))
+    show(invocation, found, ("id", "offset", "tries", "error", "value"))
+
+
+def retry(invocation: Invocation) -> None:
+    """Have a consumer group handle dead letters once more."""
+    if len(invocation.words) < 2:
+        raise bad_args("topics retry needs the names of a topic and of a consumer group, and takes the ids of messages")
+    name, group, *ids = invocation.words
+    count = connected(invocation, lambda client: Topic(client, name).consume(group).retry(*ids))
+    if count < len(set(ids)):
+        text = f"{count} of {len(set(ids))} given back: {group} has put no others of these aside"
+        raise CommandError(EXIT_ERROR, text)
+    invocation.line(f"{name}, {group}: {count} given back")
+
+
+async def _dead(client: Client, name: str, group: str) -> list[Record]:
+    return [
+        {
+            "id": letter.message.id,
+            "offset": letter.message.offset,
+            "tries": letter.tries,
+            "error": letter.error,
+            "value": letter.message.value.decode(errors="replace"),
+        }
+        for letter in await Topic(client, name).consume(group).dead_letters()
+    ]
+
+
+async def _topics(client: Client) -> list[Record]:
+    return [
+        {
+            "topic": one.name,
+            "messages": one.messages,
+            "oldest": one.oldest,
+            "newest": one.newest,
+            "gone": one.gone or None,
+            "groups": [*one.groups],
+        }
+        for one in await topics(client)
+    ]
+
+
+async def _groups(client: Client, keys: TopicKeys) -> list[Record]:
+    return [
+        {
+            "group": one.group,
+            "shard": one.number,
+            "offset": one.offset,
+            "waiting": one.waiting,
+            "failing": one.failing,
+            "dead": one.dead,
+        }
+        for one in await shards(client, keys)
+    ]

@@ -1,0 +1,59 @@
+"""``work``: pools of workers, and how far their jobs are."""
+
+from __future__ import annotations
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.pools import pools, read_pool
+
+Record = dict[str, Json]
+
+
+def run(invocation: Invocation) -> None:
+    """Print the pools, or the workers of one with their jobs."""
+    name = one_name(invocation, "pool")
+    if name is None:
+        counts = ("workers", "under_way", "ready", "delayed", "dead", "results")
+        show(invocation, connected(invocation, _pools), ("pool", *counts))
+    else:
+        columns = ("worker", "job", "done", "note", "about")
+        show(invocation, connected(invocation, lambda client: _workers(client, name)), columns)
+
+
+async def _pools(client: Client) -> list[Record]:
+    return [
+        {
+            "pool": pool.name,
+            "workers": len(pool.workers),
+            "under_way": len(pool.jobs),
+            "ready": pool.queue.ready,
+            "delayed": pool.queue.delayed,
+            "dead": pool.queue.dead,
+            "results": pool.results,
+        }
+        for pool in await pools(client)
+    ]
+
+
+async def _workers(client: Client, name: str) -> list[Record]:
+    pool = await read_pool(client, name)
+    workers, jobs = pool.workers, pool.jobs
+    records: list[Record] = [
+        {
+            "worker": progress.worker,
+            "job": progress.job,
+            "done": f"{progress.done:.0%}",
+            "note": progress.note,
+            "about": workers.get(progress.worker),
+        }
+        for progress in jobs
+    ]
+    busy = {progress.worker for progress in jobs}
+    records += [
+        {"worker": worker, "job": None, "done": None, "note": None, "about": about}
+        for worker, about in workers.items()
+        if worker not in busy
+    ]
+    return sorted(records, key=lambda record: (str(record["worker"]), str(record["job"])))

@@ -1,0 +1,102 @@
+"""What the commands about recipes share: the applications' own client, and tables of what it finds.
+
+These commands use the recipes themselves, so that what they show and do is what applications see and do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import TypeVar
+
+import orjson
+
+from recipes.client.client import Client
+from recipes.client.types import Json
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.settings import credentials_of, tls_context
+from recipes.errors import RecipeError
+
+T = TypeVar("T")
+
+
+def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, None, T]]) -> T:
+    """Run ``work(client)`` with a client made from the flags.
+
+    Raises:
+        CommandError: it failed.
+    """
+    invocation.printer()
+    credentials = credentials_of(invocation)
+    flags = invocation.flags
+
+    async def run() -> T:
+        async with Client(
+            flags.texts("endpoints"),
+            namespace=flags.text("namespace") if flags.has("namespace") else "",
+            timeout=invocation.timeout,
+            dial_timeout=flags.seconds("dial-timeout"),
+            tls=tls_context(flags),
+            user=None if credentials is None else credentials.user,
+            password="" if credentials is None else credentials.password,
+        ) as client:
+            return await work(client)
+
+    try:
+        return asyncio.run(run())
+    except (RecipeError, LookupError) as error:
+        raise CommandError(EXIT_ERROR, str(error.args[0] if isinstance(error, LookupError) else error)) from None
+    except ValueError as error:
+        raise bad_args(str(error)) from None
+
+
+def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns: Sequence[str]) -> None:
+    """Print records: as JSON, as a table, or as aligned columns.
+
+    Args:
+        invocation: Says how.
+        records: One a line.
+        columns: The fields that people want to see, in their order; JSON has all.
+
+    Raises:
+        CommandError: the format has no way for them.
+    """
+    printer = invocation.printer()
+    if printer.name == "json":
+        invocation.line(orjson.dumps(list(records)))
+        return
+    lines = [[_cell(record[column]) for column in columns] for record in records]
+    if printer.name == "table":
+        from recipes.ctl.core.printers.table import TablePrinter
+
+        assert isinstance(printer, TablePrinter)
+        printer.table(list(columns), lines)
+        return
+    if printer.name != "simple":
+        raise printer.unsupported()
+    rows = [[column.upper() for column in columns], *lines]
+    widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
+    for row in rows:
+        invocation.line("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+def one_name(invocation: Invocation, what: str) -> str | None:
+    """Return the only argument, None when there is none.
+
+    Raises:
+        CommandError: there are several.
+    """
+    if len(invocation.words) > 1:
+        raise bad_args(f"{invocation.command.name} takes one {what} at most, not {len(invocation.words)}")
+    return invocation.words[0] if invocation.words else None
+
+
+def _cell(value: Json) -> str:
+    if value is None:
+        return "-"
+    if isinstance(value, dict):
+        return " ".join(f"{name}={inner}" for name, inner in value.items()) or "-"
+    if isinstance(value, list):
+        return " ".join(map(str, value)) or "-"
+    return str(value) or "-"

@@ -1,0 +1,184 @@
+"""From flags to a client: endpoints, TLS, user and password, with etcdctl's refusals."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, Protocol
+
+from recipes._base.environment import split_endpoints, split_user
+from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.flags import FlagSet
+from recipes.ctl.core.transport import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Client, Credentials
+
+if TYPE_CHECKING:
+    import ssl
+
+PASSPHRASE_BYTES_MAX = 1023
+"""What OpenSSL has room for."""
+
+
+class Asker(Protocol):
+    """Who wants a client: has the flags, and can be asked and warned."""
+
+    @property
+    def flags(self) -> FlagSet:
+        """The flags of the command."""
+        ...
+
+    def ask_password(self, prompt: str) -> str:
+        """Ask for a password."""
+        ...
+
+    def complain(self, text: str) -> None:
+        """Print a line on standard error."""
+        ...
+
+
+def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
+    """Make the client; nothing is connected yet.
+
+    Args:
+        asker: Who wants it.
+        endpoints: Others than ``--endpoints``.
+
+    Raises:
+        CommandError: a setting makes no sense.
+    """
+    flags = asker.flags
+    if flags.text("discovery-srv"):
+        raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: name the servers with --endpoints")
+    if endpoints is None:
+        endpoints = endpoints_of(flags)
+    tls = tls_context(flags)
+    credentials = credentials_of(asker)
+    if not endpoints:
+        raise CommandError(EXIT_BAD_CONNECTION, "etcdclient: no available endpoints")
+    return Client(
+        endpoints,
+        tls=tls,
+        credentials=credentials,
+        dial_timeout=flags.seconds("dial-timeout"),
+        keepalive_seconds=flags.seconds("keepalive-time"),
+        keepalive_timeout_seconds=flags.seconds("keepalive-timeout"),
+        warn=asker.complain,
+        token=flags.text("auth-jwt-token"),
+        request_bytes_max=flags.number("max-request-bytes") or REQUEST_BYTES_MAX,
+        answer_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
+    )
+
+
+def endpoints_of(flags: FlagSet) -> list[str]:
+    """Return the addresses of ``--endpoints``.
+
+    Raises:
+        CommandError: one has no host.
+    """
+    try:
+        return split_endpoints(",".join(flags.texts("endpoints")))
+    except ValueError as error:
+        raise CommandError(EXIT_ERROR, str(error)) from None
+
+
+def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
+    """Return what the flags say about TLS, None for none.
+
+    Raises:
+        CommandError: a file cannot be read, or holds something else.
+    """
+    for name in ("cert", "key", "cacert"):
+        if not flags.text(name) and name in flags.given:
+            raise bad_args(f"empty string is passed to --{name} option")
+    cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
+    if not (cert or key or cacert) and flags.on("insecure-transport"):
+        return None
+    import ssl
+
+    from recipes.client.tls import accept_what_go_accepts
+
+    if bool(cert) != bool(key):
+        raise bad_args(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
+    context = ssl.create_default_context()
+    try:
+        if cacert:
+            with open(cacert, encoding="ascii", errors="replace") as file:
+                authorities = file.read()
+            context = ssl.create_default_context(cadata=authorities)
+        if cert:
+            for path in (cert, key):
+                with open(path, "rb"):
+                    pass
+            _load_pair(context, cert, key)
+    except ssl.SSLError:
+        raise bad_args("tls: failed to find any PEM data in certificate input") from None
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        raise bad_args(f"open {error.filename}: {reason}") from None
+    accept_what_go_accepts(context)
+    if flags.on("insecure-skip-tls-verify"):
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
+    """Load the client's certificate; the passphrase of its key is asked for on a terminal, or piped in."""
+    import ssl
+
+    was_asked = False
+
+    def passphrase() -> str | bytes:
+        nonlocal was_asked
+        was_asked = True
+        if _has_terminal():
+            from getpass import getpass
+
+            return getpass("Enter PEM pass phrase:")
+        if sys.stdin is not None and (piped := sys.stdin.buffer.readline(PASSPHRASE_BYTES_MAX)):
+            return piped.removesuffix(b"\n")
+        raise bad_args(
+            f"--key={key}: the key is encrypted, and there is no terminal to ask for its passphrase; "
+            "give one that is not, readable by this user alone"
+        )
+
+    try:
+        context.load_cert_chain(cert, key, passphrase)
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            raise bad_args("tls: private key does not match public key") from None
+        if was_asked:
+            raise bad_args(f"--key={key}: the key is encrypted, and this is not its passphrase") from None
+        raise
+
+
+def _has_terminal() -> bool:
+    """Return whether somebody can be asked, also where standard input is a pipe."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR))
+    except OSError:
+        return os.isatty(0)
+    return True
+
+
+def http_tls_context(flags: FlagSet) -> ssl.SSLContext | None:
+    """Return :func:`tls_context` for the pages that servers have beside gRPC, such as ``/metrics``."""
+    context = tls_context(flags)
+    if context is not None:
+        context.set_alpn_protocols(["http/1.1"])
+    return context
+
+
+def credentials_of(asker: Asker, whose: str = "") -> Credentials | None:
+    """Return user and password, asking for the password if need be; None for no user.
+
+    Args:
+        asker: Who wants them.
+        whose: ``dest-`` for those at the destination of a mirror.
+    """
+    user, password = asker.flags.text(f"{whose}user"), asker.flags.text(f"{whose}password")
+    if not user:
+        return None
+    name, known = split_user(user, password)
+    prompt = "Destination Password: " if whose else "Password: "
+    return Credentials(name, asker.ask_password(prompt) if known is None else known)

@@ -1,0 +1,1 @@
+"""The commands that etcdctl and etcdutl have too, one module each."""

@@ -1,0 +1,263 @@
+"""``check perf`` and ``check datascale``: does a cluster bear a workload, and how much memory does data take.
+
+Both write keys below a prefix of their own, which has to be empty before and is emptied after. The workloads, what
+passes and the lines printed are etcdctl's; its clients are calls under way at once here, on one connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import statistics
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+
+from recipes.client.client import Client
+from recipes.client.tls import Tls
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exits import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
+from recipes.ctl.core.gotext import quote
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.progress import ProgressLine
+from recipes.ctl.core.settings import endpoints_of, http_tls_context
+from recipes.errors import RecipeError
+
+CLEANUP_SECONDS_MAX = 30.0
+PERF_SECONDS = 60.0
+THROUGHPUT_SHARE_MIN = 0.9
+SLOWEST_SECONDS_MAX = 0.5
+DEVIATION_SECONDS_MAX = 0.1
+
+_LOADS = {
+    name: size for size, names in {"s": "s small", "m": "m medium", "l": "l large", "xl": "xl xLarge"}.items()
+    for name in names.split()
+}  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A workload.
+
+    Attributes:
+        puts: how many, a second (perf) or in all (datascale).
+        callers: how many puts are under way at once, at most.
+    """
+
+    puts: int
+    callers: int
+
+
+PERF = {"s": Load(150, 50), "m": Load(1_000, 200), "l": Load(8_000, 500), "xl": Load(15_000, 1_000)}
+DATASCALE = {"s": Load(10_000, 50), "m": Load(100_000, 200), "l": Load(1_000_000, 500), "xl": Load(3_000_000, 1_000)}
+
+
+@dataclass(slots=True)
+class Report:
+    """How puts went."""
+
+    seconds: float = 0.0
+    latencies: list[float] = field(default_factory=list)
+    errors: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def puts_per_second(self) -> float:
+        """The throughput."""
+        return len(self.latencies) / self.seconds if self.seconds else 0.0
+
+
+async def put_all(
+    client: Client,
+    keys: Iterator[str],
+    value: bytes,
+    callers: int,
+    *,
+    rate: float = 0.0,
+    seconds: float = inf,
+    progress: ProgressLine | None = None,
+) -> Report:
+    """Write keys, ``callers`` at once, and return how that went.
+
+    Args:
+        client: the cluster.
+        keys: what to write.
+        value: what all of them hold.
+        callers: how many puts are under way at once, at most.
+        rate: puts a second; 0 for as many as there can be.
+        seconds: for how long at most; ``keys`` may end before.
+        progress: is told how many were written.
+    """
+    report = Report()
+    started = time.perf_counter()
+    due = started
+
+    async def call() -> None:
+        nonlocal due
+        for key in keys:
+            if rate:
+                due = max(due + 1 / rate, time.perf_counter())
+                await asyncio.sleep(due - time.perf_counter())
+            began = time.perf_counter()
+            if began - started > seconds:
+                return
+            try:
+                await client.put(key, value)
+            except RecipeError as error:
+                report.errors[str(error)] += 1
+            else:
+                report.latencies.append(time.perf_counter() - began)
+            if progress is not None and progress.is_due():
+                progress.tell(f"{len(report.latencies)} keys in {time.perf_counter() - started:.0f} s")
+
+    await asyncio.gather(*(call() for _ in range(callers)))
+    report.seconds = time.perf_counter() - started
+    return report
+
+
+def perf(invocation: Invocation) -> None:
+    """Write at a steady rate for a minute; fail if the cluster is too slow."""
+    load = _load(invocation, PERF)
+    connected(invocation, partial(_perf, invocation, load, PERF_SECONDS))
+
+
+async def _perf(invocation: Invocation, load: Load, seconds: float, client: Client) -> None:
+    keys = _keys(invocation.flags.text("prefix"), 256, int(load.puts * seconds))
+
+    progress = ProgressLine(invocation, "wrote")
+
+    async def write() -> Report:
+        return await put_all(
+            client, keys, bytes(1024), load.callers, rate=load.puts, seconds=seconds, progress=progress
+        )
+
+    report = await _measured(invocation, client, write)
+    progress.end()
+    if not judge(report, load.puts, invocation.line):
+        invocation.line("FAIL")
+        raise CommandError(EXIT_ERROR, None)
+    invocation.line("PASS")
+
+
+def judge(report: Report, rate: int, say: Callable[[str], None]) -> bool:
+    """Say what of a report is good and what is not, and return whether all is."""
+    slowest = max(report.latencies, default=0.0)
+    deviation = statistics.pstdev(report.latencies) if report.latencies else 0.0
+    throughput = int(report.puts_per_second) + 1
+    checks = (
+        (
+            report.puts_per_second > THROUGHPUT_SHARE_MIN * rate,
+            f"PASS: Throughput is {throughput} writes/s",
+            f"FAIL: Throughput too low: {throughput} writes/s",
+        ),
+        (
+            slowest <= SLOWEST_SECONDS_MAX,
+            f"PASS: Slowest request took {slowest:f}s",
+            f"Slowest request took too long: {slowest:f}s",
+        ),
+        (deviation <= DEVIATION_SECONDS_MAX, f"PASS: Stddev is {deviation:f}s", f"Stddev too high: {deviation:f}s"),
+    )
+    _say_errors(report, say)
+    for is_good, good, bad in checks:
+        say(good if is_good else bad)
+    return not report.errors and all(is_good for is_good, _, _ in checks)
+
+
+def _say_errors(report: Report, say: Callable[[str], None]) -> None:
+    if report.errors:
+        say("FAIL: too many errors")
+        for error, count in report.errors.items():
+            say(f"FAIL: ERROR({error}) -> {count}")
+
+
+def datascale(invocation: Invocation) -> None:
+    """Fill a member with data, and tell how much memory that takes."""
+    load = _load(invocation, DATASCALE)
+    connected(invocation, partial(_datascale, invocation, load))
+
+
+async def _datascale(invocation: Invocation, load: Load, client: Client) -> None:
+    keys = _keys(invocation.flags.text("prefix"), 512, load.puts)
+    used = 0.0
+
+    async def fill() -> Report:
+        nonlocal used
+        before = await asyncio.to_thread(_resident_bytes, invocation, "before")
+        invocation.line(
+            f"Start data scale check for work load [{load.puts} key-value pairs, 1024 bytes per key-value, "
+            f"{load.callers} concurrent clients]."
+        )
+        invocation.stdout.flush()
+        progress = ProgressLine(invocation, "wrote")
+        report = await put_all(client, keys, bytes(512), load.callers, progress=progress)
+        progress.end()
+        used = await asyncio.to_thread(_resident_bytes, invocation, "after") - before
+        return report
+
+    report = await _measured(invocation, client, fill)
+    if report.errors:
+        _say_errors(report, invocation.line)
+        raise CommandError(EXIT_ERROR, None)
+    invocation.line(f"PASS: Approximate system memory used : {used / (1 << 20):.2f} MB.")
+
+
+def _load(invocation: Invocation, loads: dict[str, Load]) -> Load:
+    name = invocation.flags.text("load")
+    if name not in _LOADS:
+        raise CommandError(EXIT_BAD_FEATURE, f"unknown load option {name}")
+    return loads[_LOADS[name]]
+
+
+def _keys(prefix: str, length: int, count: int) -> Iterator[str]:
+    return (prefix + f"{random.getrandbits(63):x}".ljust(length, "0") for _ in range(count))
+
+
+async def _measured(invocation: Invocation, client: Client, work: Callable[[], Awaitable[Report]]) -> Report:
+    """Run ``work`` on an empty prefix, and empty it again, after an interrupt too.
+
+    Raises:
+        CommandError: there are keys already.
+    """
+    prefix = invocation.flags.text("prefix")
+    if await client.range(prefix, prefix=True, limit=1):
+        text = f"prefix {quote(prefix)} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+        raise CommandError(EXIT_INVALID_INPUT, text)
+    try:
+        report = await work()
+    finally:
+        deleted = await client.delete(prefix, prefix=True, timeout=CLEANUP_SECONDS_MAX)
+    if invocation.flags.on("auto-compact"):
+        invocation.line(f"Compacting with revision {deleted.revision}")
+        await client.compact(deleted.revision, physical=True, timeout=CLEANUP_SECONDS_MAX)
+        invocation.line(f"Compacted with revision {deleted.revision}")
+    if invocation.flags.on("auto-defrag"):
+        for endpoint in endpoints_of(invocation.flags):
+            invocation.line(f"Defragmenting {quote(endpoint)}")
+            await client.maintenance.defragment(endpoint, timeout=CLEANUP_SECONDS_MAX)
+            invocation.line(f"Defragmented {quote(endpoint)}")
+    return report
+
+
+def _resident_bytes(invocation: Invocation, when: str) -> float:
+    """Return how much memory the first endpoint uses, by its metrics.
+
+    Raises:
+        CommandError: they cannot be read.
+    """
+    from urllib.request import urlopen
+
+    endpoint = endpoints_of(invocation.flags)[0]
+    tls = http_tls_context(invocation.flags)
+    url = endpoint if "://" in endpoint else f"http{'s' if tls is not None else ''}://{endpoint}"
+    try:
+        with urlopen(f"{url}/metrics", timeout=invocation.timeout, context=tls or Tls().context()) as response:
+            for line in response:
+                name, _, value = line.decode().partition(" ")
+                if name == "process_resident_memory_bytes":
+                    return float(value)
+    except OSError as error:
+        invocation.line(f"fetch error: {error}")
+    invocation.line(f"FAIL: Could not read process_resident_memory_bytes {when} the put operations.")
+    raise CommandError(EXIT_ERROR, None)

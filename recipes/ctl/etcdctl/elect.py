@@ -1,0 +1,101 @@
+"""``elect``: campaigns and leads until a signal, or tells who leads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvserver.errors import CompactedError
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto.conventions import prefix_end
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.following import next_events
+from recipes.ctl.core.interrupts import Interrupts
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.transport import CallError, Client
+
+TTL_SECONDS = 60
+"""As etcdctl's."""
+
+
+def run(invocation: Invocation) -> None:
+    """Campaign with a proposal, or observe."""
+    listen = invocation.flags.on("listen")
+    count = len(invocation.words)
+    if count not in (1, 2):
+        raise bad_args("elect takes one election name argument and an optional proposal argument")
+    client = invocation.client()
+    if count == 1 and not listen:
+        raise bad_args("no proposal argument but -l not set")
+    if count == 2 and listen:
+        raise bad_args("proposal given but -l is set")
+    if not listen:
+        from recipes.ctl.core.session import holding
+
+        lost_text = "elect: session expired"
+        holding(invocation, invocation.args[1], TTL_SECONDS, lambda claim: claim.show_and_hold(invocation, lost_text))
+        return
+    with Interrupts(client) as interrupts:
+        try:
+            _observe(invocation, client)
+        except CallError as error:
+            if not interrupts.seen:
+                raise CommandError(EXIT_ERROR, str(error)) from None
+
+
+def _observe(invocation: Invocation, client: Client) -> None:
+    shown = None
+    while True:
+        try:
+            for header, leader in _proclamations(client, invocation.args[0] + b"/", invocation.timeout):
+                if leader != shown:
+                    shown = leader
+                    _show(invocation, header, leader)
+        except CallError as error:
+            # A watch that was idle for long, and then cut, finds its revision gone.
+            if error.message != CompactedError.message:
+                raise
+
+
+def _proclamations(
+    client: Client, prefix: bytes, timeout: float
+) -> Iterator[tuple[rpc_pb2.ResponseHeader, kv_pb2.KeyValue]]:
+    """Yield the key of the present or next leader, and each change of it, until it is deleted."""
+    oldest = rpc_pb2.RangeRequest(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        sort_target=rpc_pb2.RangeRequest.CREATE,
+        sort_order=rpc_pb2.RangeRequest.ASCEND,
+        limit=1,
+    )
+    answer = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
+    header = answer.header
+    if answer.kvs:
+        leader = answer.kvs[0]
+    else:
+        header.revision, leader = _first_leader(client, prefix, header.revision + 1)
+    yield header, leader
+    while True:
+        for event in next_events(
+            client, rpc_pb2.WatchCreateRequest(key=leader.key, start_revision=header.revision + 1)
+        ):
+            if event.type == kv_pb2.Event.DELETE:
+                return
+            header.revision = event.kv.mod_revision
+            yield header, event.kv
+
+
+def _first_leader(client: Client, prefix: bytes, revision: int) -> tuple[int, kv_pb2.KeyValue]:
+    """Wait for the first candidate of an election that has none."""
+    request = rpc_pb2.WatchCreateRequest(
+        key=prefix,
+        range_end=prefix_end(prefix),
+        start_revision=revision,
+        filters=[rpc_pb2.WatchCreateRequest.NODELETE],
+    )
+    pair = next_events(client, request)[0].kv
+    return pair.mod_revision, pair
+
+
+def _show(invocation: Invocation, header: rpc_pb2.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
+    invocation.printer().get(rpc_pb2.RangeResponse(header=header, kvs=[leader]))
+    invocation.stdout.flush()

@@ -1,0 +1,160 @@
+"""``endpoint health``, ``status`` and ``hashkv``: each endpoint is asked by itself."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.printers.base import Health
+from recipes.ctl.core.settings import endpoints_of, make_client
+from recipes.ctl.core.transport import CallError, Client, Target
+
+
+def cluster_endpoints(invocation: Invocation) -> list[str]:
+    """Return the endpoints to ask: those given, or all of the cluster with ``--cluster``.
+
+    Raises:
+        CommandError: the members cannot be read.
+    """
+    if not invocation.flags.on("cluster"):
+        return endpoints_of(invocation.flags)
+    try:
+        members = invocation.client().call(
+            "Cluster/MemberList",
+            rpc_pb2.MemberListRequest(linearizable=True),
+            rpc_pb2.MemberListResponse,
+            invocation.timeout,
+        )
+    except CallError as error:
+        text = f"failed to fetch endpoints from etcd cluster member list: {error}"
+        raise CommandError(EXIT_ERROR, text) from None
+    return [url for member in members.members for url in member.clientURLs]
+
+
+def health(invocation: Invocation) -> None:
+    """Say which endpoints answer a linearizable read."""
+    invocation.printer()
+    healths = [_health(invocation, make_client(invocation, [e])) for e in cluster_endpoints(invocation)]
+    printer = invocation.printer()
+    printer.endpoint_health(healths)
+    invocation.stdout.flush()
+    sick = [health for health in healths if not health.healthy]
+    if printer.name == "simple":
+        for one in sick:
+            invocation.complain(f"{one.endpoint} is unhealthy: failed to commit proposal: {one.error}")
+    if sick:
+        raise CommandError(EXIT_ERROR, "unhealthy cluster")
+
+
+def _health(invocation: Invocation, client: Client) -> Health:
+    started = time.perf_counter_ns()
+    error_text = ""
+    try:
+        client.authenticate()
+        started = time.perf_counter_ns()
+        client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
+        took = time.perf_counter_ns() - started
+        alarms = client.call(
+            "Maintenance/Alarm",
+            rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET),
+            rpc_pb2.AlarmResponse,
+            invocation.timeout,
+        )
+        if alarms.alarms:
+            names = "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms.alarms)
+            error_text = f"Active Alarm(s): {names}"
+    except CallError as error:
+        took = time.perf_counter_ns() - started
+        # A refusal went through consensus too.
+        error_text = "" if error.code == Code.PERMISSION_DENIED else str(error)
+    except CommandError as error:
+        took, error_text = time.perf_counter_ns() - started, error.text or ""
+    finally:
+        client.close()
+    return Health(client.endpoints[0], took, error_text)
+
+
+def status(invocation: Invocation) -> None:
+    """Print each endpoint's status, and warn of certificates that end soon."""
+    client = invocation.client()
+    answers = []
+    failed = False
+    for endpoint in cluster_endpoints(invocation):
+        one = client.only(endpoint)
+        try:
+            response = one.call(
+                "Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, invocation.timeout
+            )
+            answers.append((endpoint, response))
+        except CallError as error:
+            failed = True
+            invocation.complain(f"Failed to get the status of endpoint {endpoint} ({error})")
+        finally:
+            one.close()
+    invocation.printer().endpoint_status(answers)
+    _warn_of_certificates(invocation, [endpoint for endpoint, _ in answers])
+    if failed:
+        raise CommandError(EXIT_ERROR, None)
+
+
+def _warn_of_certificates(invocation: Invocation, endpoints: Sequence[str]) -> None:
+    """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
+    from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
+    from recipes.client.certificates import ending_soon
+    from recipes.client.endpoints import Endpoint
+
+    flags = invocation.flags
+    tls = invocation.client().tls
+    if tls is not None:
+        tls.set_alpn_protocols(["http/1.1"])  # the calls are made; a second context would ask for a passphrase again
+    for endpoint in endpoints:
+        target = Target(endpoint, tls is not None)
+        if isinstance(target.address, tuple):
+            ending = ending_soon(Endpoint(*target.address, target.secure), tls, flags.seconds("dial-timeout"))
+            for flag, days in ending.items():
+                invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
+    if os.path.isfile(path := flags.text("cert")):
+        with open(path, "rb") as file:
+            expiry = first_expiry(file.read())
+        if expiry is not None and (days := expiry.days_left(time.time())) < WARNING_DAYS:
+            invocation.complain(f"Warning: a certificate in --cert={path} {in_words(days)}")
+
+
+def hash_kv(invocation: Invocation) -> None:
+    """Print the hash of each endpoint's history."""
+    client = invocation.client()
+    request = rpc_pb2.HashKVRequest(revision=invocation.flags.number("rev"))
+    answers = []
+    failure: CallError | None = None
+    for endpoint in cluster_endpoints(invocation):
+        one = client.only(endpoint)
+        try:
+            response = one.call("Maintenance/HashKV", request, rpc_pb2.HashKVResponse, invocation.timeout)
+            answers.append((endpoint, response))
+        except CallError as error:
+            failure = error
+            invocation.complain(f"Failed to get the hash of endpoint {endpoint} ({error})")
+        finally:
+            one.close()
+    invocation.printer().endpoint_hash_kv(answers)
+    _complain_of_differences(invocation, answers)
+    if failure is not None:
+        raise CommandError(EXIT_ERROR, str(failure))
+
+
+def _complain_of_differences(invocation: Invocation, answers: Sequence[tuple[str, rpc_pb2.HashKVResponse]]) -> None:
+    """Say which endpoints have another history than the first one that was hashed between the same revisions."""
+    first: dict[tuple[int, int], tuple[str, int]] = {}
+    for endpoint, answer in answers:
+        if not answer.hash_revision:
+            continue  # etcd 3.5 does not say it
+        known, value = first.setdefault((answer.compact_revision, answer.hash_revision), (endpoint, answer.hash))
+        if value != answer.hash:
+            invocation.complain(
+                f"{endpoint} and {known} differ at revision {answer.hash_revision}: one of them has damaged data"
+            )

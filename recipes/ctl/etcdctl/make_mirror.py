@@ -1,0 +1,245 @@
+"""``make-mirror``: copies keys to another cluster, and then follows their changes.
+
+The keys are read at one revision, and followed from the next one on, so none is missed between the two. Changes are
+written in the source's order, several revisions in one txn where no key occurs twice. A side that is away or busy is
+waited for. A write whose answer was lost is sent again: nobody else writes what is mirrored.
+
+The copies have no leases, and other keys of the destination are left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from kvserver.errors import TooManyRequestsError
+from kvserver.proto import rpc_pb2
+from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base.models import to_value
+from recipes.client.client import Client
+from recipes.client.tls import Tls
+from recipes.client.txn import Delete, Put
+from recipes.client.types import WatchEvent
+from recipes.client.watcher import Watcher
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.gotext import raw
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.progress import ProgressLine
+from recipes.ctl.core.settings import credentials_of
+from recipes.errors import (
+    ClientError,
+    CompactedError,
+    DeadlineExceededError,
+    OutcomeUnknownError,
+    StoreReplacedError,
+    UnavailableError,
+)
+
+TOTAL_SECONDS = 30.0
+"""How often the number of writes so far is printed, as by etcdctl."""
+
+GATHER_SECONDS = 0.002
+"""How long a change waits for others to go along with."""
+
+RETRY_SECONDS = 1.0
+TXN_BYTES_MAX = 1 << 20
+"""Of one txn: servers take 1.5 MiB unless told otherwise."""
+
+FRAMING_BYTES = 16
+"""What the protocol adds to the key and the value of an operation, at most."""
+
+PAGE_KEYS = 500
+"""Keys read at once."""
+
+Operation = Put | Delete
+T = TypeVar("T")
+
+
+def run(invocation: Invocation) -> None:
+    """Mirror until interrupted."""
+    flags = invocation.flags
+    if len(invocation.words) != 1:
+        raise bad_args("make-mirror takes one destination argument")
+    if flags.on("no-dest-prefix") and flags.text("dest-prefix"):
+        raise bad_args("`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one")
+    if flags.number("max-txn-ops") < 1:
+        raise bad_args("--max-txn-ops must be at least 1")
+    connected(invocation, partial(_mirror, invocation))
+
+
+async def _mirror(invocation: Invocation, source: Client) -> None:
+    flags = invocation.flags
+    user = credentials_of(invocation, "dest-")
+    files = [flags.text(f"dest-{name}") or None for name in ("cacert", "cert", "key")]
+    tls = Tls(*files) if any(files) or not flags.on("dest-insecure-transport") else None
+    async with Client(
+        invocation.words[0],
+        timeout=invocation.timeout,
+        dial_timeout=flags.seconds("dial-timeout"),
+        tls=tls,
+        user=None if user is None else user.user,
+        password="" if user is None else user.password,
+    ) as destination:
+        mirror = Mirror(invocation, source, destination)
+        printing = asyncio.create_task(mirror.print_totals())
+        try:
+            await mirror.run(flags.number("rev"))
+        except StoreReplacedError:
+            raise CommandError(EXIT_ERROR, "the source has another store than before: begin without --rev") from None
+        except CompactedError as error:
+            raise CommandError(EXIT_ERROR, f"{error}; begin again without --rev") from None
+        finally:
+            printing.cancel()
+            mirror.say_where()
+
+
+class Mirror:
+    """One mirror.
+
+    Args:
+        invocation: the command.
+        source: where the keys are read.
+        destination: where they are written.
+
+    Attributes:
+        total: writes and deletions so far.
+        revision: the source's, up to which everything was written; 0 while the first copy is under way.
+    """
+
+    def __init__(self, invocation: Invocation, source: Client, destination: Client) -> None:
+        flags = invocation.flags
+        self._invocation = invocation
+        self._source = source
+        self._destination = destination
+        self._prefix = raw(flags.text("prefix"))
+        renamed = raw(flags.text("dest-prefix"))
+        self._new_prefix = renamed if renamed or flags.on("no-dest-prefix") else self._prefix
+        self._operations_max = flags.number("max-txn-ops")
+        self._progress = ProgressLine(invocation, "mirrored")
+        self._started = time.monotonic()
+        self._is_waiting = False
+        self.total = 0
+        self.revision = 0
+
+    async def run(self, start_revision: int) -> None:
+        """Copy everything, unless there is a revision to go on from; then follow.
+
+        Raises:
+            CompactedError: history that is needed is gone.
+            ClientError: a server refused something.
+        """
+        revision = start_revision - 1
+        if revision <= 0:
+            revision = await self._copy()
+        self.revision = revision
+        async with self._source.watch(self._prefix, prefix=True, start_revision=revision + 1, progress=True) as events:
+            while True:
+                await self._follow(events)
+
+    async def _copy(self) -> int:
+        """Write all keys as they are now; return the revision."""
+        request = rpc_pb2.RangeRequest(
+            key=self._prefix or EVERY_KEY, range_end=prefix_end(self._prefix), limit=PAGE_KEYS
+        )
+        operations: list[Operation] = []
+        while True:
+            page = await self._patiently(lambda: self._source.rpc.kv.range(request))
+            request.revision = request.revision or page.header.revision
+            operations += [Put(self._renamed(item.key), item.value) for item in page.kvs]
+            if not page.more:
+                break
+            request.key = page.kvs[-1].key + b"\0"
+            await self._write(operations)
+            operations = []
+        await self._write(operations)
+        return request.revision
+
+    async def _follow(self, events: Watcher) -> None:
+        """Write the next changes: those of one revision, and those after it that have arrived and fit in."""
+        event: WatchEvent | None = await events.next()
+        operations: dict[bytes, Operation] = {}
+        while event is not None:
+            revision = event.revision
+            changes = {one.item.raw_key: self._operation(one) for one in (event, *events.rest(revision))}
+            if operations and (
+                not changes.keys().isdisjoint(operations) or len(operations) + len(changes) > self._operations_max
+            ):
+                await self._write(list(operations.values()))
+                self.revision = revision - 1
+                operations = {}
+            operations.update(changes)
+            try:
+                event = await events.next(GATHER_SECONDS)
+            except TimeoutError:
+                event = None
+        await self._write(list(operations.values()))
+        self.revision = revision
+
+    def _operation(self, event: WatchEvent) -> Operation:
+        key = self._renamed(event.item.raw_key)
+        return Put(key, event.value) if event.is_put else Delete(key)
+
+    def _renamed(self, key: bytes) -> bytes:
+        return self._new_prefix + key[len(self._prefix) :]
+
+    async def _write(self, operations: list[Operation]) -> None:
+        """Write to the destination, in as many txns as it takes."""
+        part: list[Operation] = []
+        size = 0
+        for operation in operations:
+            added = (
+                FRAMING_BYTES
+                + len(operation.key)
+                + (len(to_value(operation.value)) if isinstance(operation, Put) else 0)
+            )
+            if part and (len(part) == self._operations_max or size + added > TXN_BYTES_MAX):
+                await self._write_once(part)
+                part, size = [], 0
+            part.append(operation)
+            size += added
+        if part:
+            await self._write_once(part)
+
+    async def _write_once(self, operations: list[Operation]) -> None:
+        await self._patiently(lambda: self._destination.txn(then=operations))
+        self.total += len(operations)
+        if self._progress.is_due():
+            rate = self.total / (time.monotonic() - self._started)
+            self._progress.tell(f"{self.total} writes, {rate:.0f} a second")
+
+    async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Call until a server takes the call; say once that none does."""
+        while True:
+            try:
+                answer = await call()
+            except ClientError as error:
+                is_away = isinstance(error, UnavailableError | DeadlineExceededError | OutcomeUnknownError)
+                if not is_away and error.message != TooManyRequestsError.message:
+                    raise
+                if not self._is_waiting:
+                    self._is_waiting = True
+                    self._invocation.complain(f"waiting for a server: {error}")
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                self._is_waiting = False
+                return answer
+
+    async def print_totals(self) -> None:
+        """Print the number of writes so far, again and again, as etcdctl does."""
+        while True:
+            await asyncio.sleep(TOTAL_SECONDS)
+            self._invocation.line(str(self.total))
+            self._invocation.stdout.flush()
+
+    def say_where(self) -> None:
+        """Say how to go on after an interruption."""
+        self._progress.end()
+        if self.revision:
+            self._invocation.complain(
+                f"mirrored {self.total} writes, up to revision {self.revision}; to go on from there: "
+                f"--rev={self.revision + 1}"
+            )

@@ -1,0 +1,79 @@
+"""``snapshot save``: a copy of one member's data in a file."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from typing import BinaryIO
+
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from recipes.ctl.core.exits import EXIT_INTERRUPTED, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.progress import ProgressLine
+from recipes.ctl.core.transport import CallError, Client
+
+
+def save(invocation: Invocation) -> None:
+    """Write the snapshot beside its final place, sync it, and rename it."""
+    if len(invocation.words) != 1:
+        raise bad_args("snapshot save expects one argument <filename>")
+    path = invocation.words[0]
+    client = invocation.client()
+    if len(client.endpoints) != 1:
+        raise bad_args(f"snapshot must be requested to one selected node, not multiple [{' '.join(client.endpoints)}]")
+    part = f"{path}.part"
+    try:
+        # Readable by its owner alone: it holds everything.
+        descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    except OSError as error:
+        reason = f"open {part}: {(error.strerror or str(error)).lower()}"
+        raise CommandError(EXIT_INTERRUPTED, f"could not open {part} ({reason})") from None
+    progress = ProgressLine(invocation, "saved")
+    try:
+        with open(descriptor, "wb") as file:
+            version = _receive(client, file, progress)
+            file.flush()
+            os.fsync(file.fileno())
+        os.rename(part, path)
+    except BaseException as error:
+        os.unlink(part)
+        if isinstance(error, CallError | OSError):
+            raise CommandError(EXIT_INTERRUPTED, str(error)) from None
+        raise
+    finally:
+        progress.end()
+    invocation.line(f"Snapshot saved at {path}")
+    if version:
+        invocation.line(f"Server version {version}")
+
+
+def _receive(client: Client, file: BinaryIO, progress: ProgressLine) -> str:
+    """Write a snapshot as it comes, with the digest at its end; return its storage version.
+
+    Raises:
+        CallError: it did not come, or not whole.
+        OSError: it cannot be written.
+    """
+    # The last member that is left has no leader, and is the one to save.
+    stream = client.stream("Maintenance/Snapshot", needs_leader=False)
+    stream.send(rpc_pb2.SnapshotRequest())
+    stream.end_sending()
+    digest = hashlib.sha256()
+    tail = b""
+    version = ""
+    size = 0
+    while (message := client.receive(stream)) is not None:
+        piece = rpc_pb2.SnapshotResponse.FromString(message)
+        version = piece.version
+        file.write(piece.blob)
+        size += len(piece.blob)
+        held = tail + piece.blob
+        digest.update(memoryview(held)[: -digest.digest_size])
+        tail = held[-digest.digest_size :]
+        progress(size, size + piece.remaining_bytes)
+    if tail != digest.digest():
+        raise CallError(
+            Code.DATA_LOSS, f"the snapshot was damaged on its way: the checksum after {size} bytes is wrong"
+        )
+    return version

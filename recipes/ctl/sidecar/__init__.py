@@ -1,0 +1,1 @@
+"""The commands through which programs in any language use the recipes."""

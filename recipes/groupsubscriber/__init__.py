@@ -1,0 +1,425 @@
+"""Consumer groups: the members of a group share a topic's messages, and each message is handled at least once.
+
+The topic is divided into shards by the beginning of the messages' ids; the members divide the shards
+(:mod:`recipes.partitioner`). Messages with the same key are handled one after the other, in their order; all others may
+be handled at the same time, and a slow one holds up nobody.
+
+Keys, below ``topics.groups/<topic>/<group>/``:
+
+- ``begin`` is made by the first member, with "oldest" or "new"; its create revision is the group's beginning;
+- ``shards/<number>``: how far the group is in a shard: :mod:`recipes.groupsubscriber.progress`.
+
+Messages that failed too often are put aside: :mod:`recipes.groupsubscriber.deadletters`.
+
+What a loop handled is stored in the background, one txn for all that came meanwhile. What a member handled in the last
+tenth of a second before its process died may be handed out again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from types import TracebackType
+from typing import Self
+
+from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
+from recipes._base.functions import Handler
+from recipes._base.lifecycle import Condition, Openable
+from recipes._parts.handling import Stoppable, handle
+from recipes.client.backoff import Backoff
+from recipes.client.client import Client
+from recipes.client.forking import Origin
+from recipes.client.in_time import closing, opening
+from recipes.client.txn import Compare, CreateRevision, Get, Put
+from recipes.errors import RecipeError
+from recipes.groupsubscriber.deadletters import DeadLetter, DeadLetters
+from recipes.groupsubscriber.shard import Shard, ShardSettings
+from recipes.partitioner import Partition, Partitioner
+from recipes.partitioner.dealer import PASSING
+from recipes.subscriber import Message, Resync, TopicKeys
+
+logger = logging.getLogger(__name__)
+
+RETRY_SECONDS_MIN = 1.0
+"""Pause before a failed message is handed out again; four times as long after each further failure."""
+
+DRAIN_SECONDS = 30.0
+"""How long the messages in hand may take when another member is to have their shard."""
+
+
+class Delivery:
+    """A message that this member has to handle; made by :class:`GroupSubscriber`.
+
+    ``async with`` it: when the body ends well the message is handled, which is stored in the background; when the body
+    raises the message comes again. Or call :meth:`done` or :meth:`failed`, which return when it is stored.
+
+    Attributes:
+        message: The message.
+        tries: How often it failed before.
+    """
+
+    def __init__(self, shard: Shard, message: Message, tries: int) -> None:
+        self.message = message
+        self.tries = tries
+        self._shard = shard
+        self._settled = False
+
+    def guard(self) -> Compare:
+        """Return the condition that this member still has the message's shard, for txns that handle the message."""
+        return self._shard.partition.guard()
+
+    async def done(self) -> None:
+        """Say that the message is handled; return when that is stored.
+
+        Raises:
+            SessionLostError: the shard was lost meanwhile; another member gets the message again.
+            ClientError: the servers refused to store it; it is tried again in the background.
+        """
+        if not self._settled:
+            self._settled = True
+            self._shard.done(self.message)
+            await self._shard.stored()
+
+    async def failed(self, reason: str = "") -> None:
+        """Say that the message failed: it comes again after a pause, or is put aside after too many tries.
+
+        Raises:
+            SessionLostError: the shard was lost meanwhile; another member gets the message again.
+            ClientError: the servers refused to store it; it is tried again in the background.
+        """
+        if not self._settled:
+            self._settled = True
+            self._shard.failed(self.message, reason)
+            await self._shard.stored()
+
+    async def __aenter__(self) -> Message:
+        return self.message
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._settled:
+            return
+        if error is None:
+            self._settled = True
+            self._shard.done(self.message)
+        elif isinstance(error, Exception):
+            try:
+                await self.failed(repr(error))
+            except RecipeError as refused:
+                logger.info("%s", refused)  # the body's error says more
+        else:  # cancelled: it neither succeeded nor failed
+            self._settled = True
+            self._shard.give_back(self.message)
+
+    def __repr__(self) -> str:
+        return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
+
+
+class GroupSubscriber(Openable):
+    """A member of a consumer group; made by ``Topic.consume``.
+
+    An async iterator of :class:`Delivery`. Several tasks may read it, to handle messages at the same time.
+
+    Attributes:
+        group: The group's name.
+        last_gap: Where messages were trimmed before the group had handled them; None if that never happened.
+
+    ::
+
+        async with topic.consume("billing") as deliveries:
+            async for delivery in deliveries:
+                async with delivery as message:
+                    await charge(message.json())
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        keys: TopicKeys,
+        group: str,
+        *,
+        shards: int,
+        replay: bool,
+        tries: int,
+        ttl: int | timedelta,
+        retry_delay: float | timedelta | None = None,
+        keep: float | timedelta | None = None,
+    ) -> None:
+        if "@" in group:
+            raise ValueError(f"group name {group!r}: give a name without @")
+        self.group = plain_name("group", group)
+        self.last_gap: Resync | None = None
+        self._client = client
+        self._keys = keys
+        self._base = keys.group(group)
+        self._letters = DeadLetters(client, keys, group, keep=keep)
+        self._shards = whole_number("shards", shards)
+        self._tries = whole_number("tries", tries)
+        self._replay = replay
+        self._ttl = ttl
+        self._partitioner = self._new_partitioner()
+        self._retry_delay = RETRY_SECONDS_MIN
+        if retry_delay is not None:
+            self._retry_delay = duration("retry_delay", retry_delay, zero=True)
+        self._runs = Stoppable()
+        self._ready: deque[Shard] = deque()
+        self._working: set[Shard] = set()
+        self._condition = Condition()
+        self._task: asyncio.Task[None] | None = None
+        self._origin: Origin | None = None
+        self._closed = False
+
+    def _new_partitioner(self) -> Partitioner:
+        return Partitioner(self._client, f"{self._keys.name}@{self.group}", self._shards, ttl=self._ttl)
+
+    async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
+        """Return the next message to handle.
+
+        Args:
+            timeout: Seconds to wait; for ever when None.
+
+        Raises:
+            TimeoutError: there was none in time.
+            StopAsyncIteration: the subscription was closed.
+            ForkedError: it was opened before the fork.
+        """
+        async with TimeLimit(timeout, lambda time: f"no message for group {self.group!r} in {time}"):
+            return await self.__anext__()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        while True:
+            if self._closed:
+                raise StopAsyncIteration
+            if self._origin is not None:
+                self._origin.check(f"the subscription of group {self.group!r}")
+            if (delivery := self._take()) is not None:
+                return delivery
+            if self._task is None:
+                raise RuntimeError("the subscription is not open: enter it as a context manager first")
+            if self._task.done():
+                self._task.result()
+                raise StopAsyncIteration
+            await self._condition.wait()
+
+    def _take(self) -> Delivery | None:
+        """Return a message of the next shard that has one, so that no shard waits for another."""
+        while self._ready:
+            shard = self._ready.popleft()
+            message = shard.take()
+            if message is not None:
+                self._ready.append(shard)
+                return Delivery(shard, message, shard.tries(message))
+            shard.offered = False
+        return None
+
+    def _offered(self, shard: Shard) -> None:
+        """Note that a shard may have messages."""
+        shard.offered = True
+        self._ready.append(shard)
+        self._condition.notify_all()
+
+    def _missed(self, gap: Resync) -> None:
+        self.last_gap = gap
+        if not gap.trimmed:
+            logger.warning(
+                "group %s of topic %s: the store began anew; the oldest message comes next", self.group, self._keys.name
+            )
+            return
+        logger.warning(
+            "group %s of topic %s: messages after offset %d, up to %d, were trimmed before they were handled",
+            self.group,
+            self._keys.name,
+            gap.after,
+            gap.trimmed,
+        )
+
+    async def run(
+        self,
+        handler: Callable[[Message], Awaitable[None] | None],
+        *,
+        concurrency: int = 1,
+        retry_delay: float | timedelta | None = None,
+        drain: float | timedelta = DRAIN_SECONDS,
+        timeout: float | timedelta | None = None,
+    ) -> None:
+        """Run ``handler(message)`` as a task for each message, until :meth:`stop`, a cancellation or Ctrl-C.
+
+        A message whose handler raises is logged with its traceback and tried again later; the others go on, except
+        those with the same key, which wait. Servers that are away are waited for, from the start on. At its end it
+        takes no more messages, and waits for the handlers under way. It joins the group and leaves it, unless the
+        subscription is open already.
+
+        Args:
+            handler: Handles one message, which is done when it returns.
+            concurrency: How many messages are handled at a time.
+            retry_delay: As for ``Topic.consume``, which says it when None.
+            drain: Seconds that handlers are given to end by themselves when it is stopped.
+            timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
+                no limit when None.
+
+        Raises:
+            ClientError: the servers refused for good, for lack of permission say.
+
+        ::
+
+            async def charge(message: Message) -> None:
+                await bank.charge(message.json())
+
+            await topic.consume("billing").run(charge, concurrency=10)
+        """
+        if retry_delay is not None:
+            self._retry_delay = duration("retry_delay", retry_delay, zero=True)
+
+        work = Handler(handler, timeout)
+
+        async def open_and_handle() -> None:
+            if opened_here:
+                await self._open_when_possible()
+            await handle(self, lambda delivery: work(delivery.message), concurrency=concurrency, drain=drain)
+
+        opened_here = self._task is None
+        try:
+            await self._runs.run(open_and_handle())
+        finally:
+            if opened_here:
+                await self.close()
+
+    def stop(self) -> None:
+        """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
+
+        If there is none, the next one returns at once. May be called by a signal's handler.
+        """
+        self._runs.stop()
+
+    async def _open_when_possible(self) -> None:
+        backoff = Backoff()
+        while True:
+            try:
+                await self.open()
+                return
+            except PASSING as error:
+                logger.warning("group %r of topic %r: %s; trying again", self.group, self._keys.name, error)
+                self._partitioner = self._new_partitioner()  # each is opened once
+                await backoff.pause()
+
+    async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
+        """Return messages that the group put aside, oldest first.
+
+        Args:
+            limit: At most so many.
+            timeout: Deadline in seconds.
+        """
+        return await self._letters.read(limit=limit, timeout=timeout)
+
+    async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
+        """Have the group handle dead letters once more, with their tries forgotten: those with these ids, or all.
+
+        The group need not be joined. Each comes to the member that has its shard, after others with the same key that
+        were published later.
+
+        Args:
+            ids: The messages' ids.
+            timeout: Deadline of each request in seconds.
+
+        Returns:
+            How many were given back.
+        """
+        return await self._letters.revive(ids, timeout)
+
+    # life
+
+    async def open(self) -> Self:
+        """Join the group.
+
+        Raises:
+            SizeConflictError: the other members divide the topic into another number of shards.
+            ClientError: the servers could not be asked.
+        """
+        self._origin = Origin()
+        await opening(self._client, self._join(), lambda _: self._partitioner.close())
+        self._replay = True  # if the store begins anew, all that is in it came after this
+        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"recipes-consume {self._base}")
+        self._task.add_done_callback(self._ended)
+        return self
+
+    async def _join(self) -> None:
+        await self._find_begin()
+        await self._partitioner.open()
+
+    async def _find_begin(self) -> int:
+        """Return the offset after which the group begins, and write down which it is if nobody did."""
+        begin = f"{self._base}begin"
+        result = await self._client.txn(
+            when=[CreateRevision(begin) == 0],
+            then=[Put(begin, "oldest" if self._replay else "new")],
+            otherwise=[Get(begin)],
+        )
+        if result.succeeded:
+            return 0 if self._replay else result.revision
+        first = result.range(0).first
+        return 0 if first is None or first.text == "oldest" else first.create_revision
+
+    async def _run(self) -> None:
+        try:
+            await self._partitioner.run(self._work, drain=DRAIN_SECONDS)
+        except Exception as error:
+            if not self._closed:
+                raise
+            logger.info("%s: %s while it was closed", self._base, error)
+        finally:
+            self._condition.notify_all()
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.warning("group %r of topic %r no longer gets messages here: %s", self.group, self._keys.name, error)
+
+    async def _work(self, partition: Partition) -> None:
+        settings = ShardSettings(
+            client=self._client,
+            keys=self._keys,
+            group=self.group,
+            letters=self._letters,
+            shards=self._shards,
+            tries=self._tries,
+            begin=self._find_begin,
+            retry_delay=lambda: self._retry_delay,
+            on_ready=self._offered,
+            on_gap=self._missed,
+        )
+        shard = Shard(settings, partition)
+        self._working.add(shard)
+        try:
+            await shard.run()
+        finally:
+            self._working.discard(shard)
+
+    async def close(self) -> None:
+        """Leave the group. Messages that were handed out and not done go to other members.
+
+        May be called again. While the servers are away this goes on in the background, after the client's timeout or
+        soon after a cancellation; messages that were handled last may come again then.
+        """
+        self._closed = True
+        if self._origin is not None and self._origin.is_parent:
+            return  # all there is belongs to the parent
+        self._ready.clear()
+        self._condition.notify_all()
+        await closing(self._client, self._close())
+
+    async def _close(self) -> None:
+        await asyncio.gather(*(shard.close() for shard in self._working if shard.is_working))
+        task = self._task
+        if task is not None:
+            task.cancel()
+            await asyncio.wait({task})
+        await self._partitioner.close()
+
+    def __repr__(self) -> str:
+        return f"GroupSubscriber({self._keys.name!r}, {self.group!r})"

@@ -1,0 +1,195 @@
+"""Which member of a group is to have which partition: the member that leads decides, and writes it down.
+
+Every member stands for leader. The leader sees who is there, and deals anew when somebody comes or goes. What it writes
+is an :class:`Assignment`, JSON that people can read: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. It writes
+under the leadership's guard, so a leader that was paused and replaced cannot undo what its successor wrote.
+
+What must not live here: how members join, leave and hand over (:mod:`recipes.partitioner`, which also lists the keys).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+
+from recipes._parts.mirror import Mirror
+from recipes.client.backoff import Backoff
+from recipes.client.client import Client
+from recipes.client.txn import ModRevision, Put
+from recipes.election import Election, Leadership
+from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownError, SessionLostError, UnavailableError
+from recipes.session import Session
+
+logger = logging.getLogger(__name__)
+
+PASSING = (UnavailableError, DeadlineExceededError, OutcomeUnknownError)
+"""Failures after which to ask again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """Which member is to have which partitions.
+
+    Attributes:
+        generation: Grows with each assignment.
+        members: The partitions of each member, in order; also members that got none.
+    """
+
+    generation: int = 0
+    members: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
+
+    def of(self, member: str) -> frozenset[int]:
+        """Return the partitions of a member."""
+        return frozenset(self.members.get(member, ()))
+
+    def encode(self) -> bytes:
+        """Return the record."""
+        members = {member: list(numbers) for member, numbers in self.members.items()}
+        return json.dumps({"generation": self.generation, "members": members}, sort_keys=True).encode()
+
+    @classmethod
+    def decode(cls, record: bytes) -> Assignment:
+        """Read a record.
+
+        Raises:
+            ValueError: the record is no assignment.
+        """
+        parsed = json.loads(record)
+        try:
+            members = {str(member): tuple(map(int, numbers)) for member, numbers in parsed["members"].items()}
+            return cls(int(parsed["generation"]), MappingProxyType(members))
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"no assignment of partitions: {record[:80]!r} ({error!r})") from error
+
+
+def deal(before: Assignment, members: Iterable[str], partitions: int) -> Assignment:
+    """Deal partitions evenly, moving as few as possible.
+
+    Nobody has more than one partition more than anybody else. Whoever has at most its share keeps all of it; who has
+    more keeps the first ones. Returns ``before`` itself when nothing is to change.
+
+    Args:
+        before: How they are dealt now.
+        members: Who is there.
+        partitions: How many partitions there are.
+
+    >>> two = deal(Assignment(), ["ada", "bob"], 5)
+    >>> dict(two.members)
+    {'ada': (0, 1, 2), 'bob': (3, 4)}
+    >>> dict(deal(two, ["ada", "bob", "cy"], 5).members)
+    {'ada': (0, 1), 'bob': (3, 4), 'cy': (2,)}
+    """
+    # Those with the most come first, so that the shares that are larger by one go where they move nothing.
+    names = sorted(set(members), key=lambda member: (-len(before.members.get(member, ())), member))
+    if not names:
+        return before
+    share, larger = divmod(partitions, len(names))
+    taken: set[int] = set()
+    kept: dict[str, list[int]] = {}
+    for place, member in enumerate(names):
+        size = share + (place < larger)
+        mine = [number for number in sorted(before.of(member)) if number < partitions and number not in taken][:size]
+        taken.update(mine)
+        kept[member] = mine
+    free = iter([number for number in range(partitions) if number not in taken])
+    for place, member in enumerate(names):
+        size = share + (place < larger)
+        kept[member] += [next(free) for _ in range(size - len(kept[member]))]
+    dealt = {member: tuple(sorted(kept[member])) for member in sorted(kept)}
+    if dealt == dict(before.members):
+        return before
+    return Assignment(before.generation + 1, MappingProxyType(dealt))
+
+
+class Dealer:
+    """A member's part in dealing partitions: it stands for leader, and deals for as long as it leads.
+
+    Args:
+        client: The client.
+        name: The group's name.
+        base: What the group's keys begin with.
+        partitions: How many partitions there are.
+        settle: Seconds to wait for more members to come or go before dealing anew.
+        on_failed: Told when the servers refuse to tell who is there.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        base: str,
+        partitions: int,
+        settle: float,
+        on_failed: Callable[[ClientError], None],
+    ) -> None:
+        self._client = client
+        self._name = name
+        self._base = base
+        self._partitions = partitions
+        self._settle = settle
+        self._on_failed = on_failed
+
+    async def lead(self, session: Session, member: str) -> None:
+        """Lead whenever elected, as long as the session lives."""
+        election = Election(self._client, f"{self._base}leader", session=session)
+        while True:
+            leadership = await election.campaign(member)
+            try:
+                await self._deal_on_changes(leadership)
+            except SessionLostError:  # only the leadership, if the session still lives: somebody deleted its key
+                session.check()
+            finally:
+                await leadership.resign()
+
+    async def _deal_on_changes(self, leadership: Leadership) -> None:
+        """Deal at the beginning, and whenever somebody comes or goes."""
+        changed = asyncio.Event()
+        prefix = f"{self._base}members/".encode()
+        cut = len(self._client.namespace) + len(prefix)
+        members = Mirror(
+            self._client, prefix, on_change=lambda _: changed.set(), on_failed=self._on_failed, resumes=False
+        )
+        backoff = Backoff()
+        try:
+            while True:
+                try:
+                    if not members.revision:
+                        await members.start()
+                    await changed.wait()
+                    await asyncio.sleep(self._settle)
+                    changed.clear()
+                    await self._deal(leadership, [key[cut:].decode() for key in members.state])
+                    backoff.reset()
+                except PASSING as error:
+                    logger.info("group %r: %s; dealing again", self._name, error)
+                    changed.set()
+                    await backoff.pause()
+        finally:
+            await members.close()
+
+    async def _deal(self, leadership: Leadership, members: list[str]) -> None:
+        """Write an assignment for the members, if another one is needed."""
+        key = f"{self._base}assignment"
+        while True:
+            item = await self._client.get(key)
+            before = Assignment()
+            if item is not None:
+                try:
+                    before = Assignment.decode(item.value)
+                except ValueError as error:
+                    logger.error("group %r: %s; dealing from scratch", self._name, error)
+            after = deal(before, members, self._partitions)
+            if after is before:
+                return
+            # The condition on the revision keeps an attempt whose answer was lost from arriving after a newer one.
+            seen = 0 if item is None else item.mod_revision
+            if await self._client.txn(
+                when=[leadership.guard(), ModRevision(key) == seen], then=[Put(key, after.encode())]
+            ):
+                logger.info("group %r: generation %d for %d members", self._name, after.generation, len(members))
+                return
+            leadership.check()
