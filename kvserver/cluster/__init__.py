@@ -1,0 +1,1 @@
+"""Clusters that form and heal themselves."""
