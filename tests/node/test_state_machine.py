@@ -299,7 +299,7 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"format": 3}, "here: snapshot format 3, this version reads up to 2"),
+        ({"format": 4}, "here: snapshot format 4, this version reads up to 3"),
         ({"format": 2}, "here: the snapshot's header is not of this format"),
         ({"format": 2, "auth": {"users": []}}, "here: the snapshot's users are not of this format"),
         ({"cluster_id": "64"}, "here: the snapshot is of cluster 64, the log of cluster 63: .* put together from two"),
@@ -367,3 +367,20 @@ def test_headers_name_the_member_that_answers_not_the_one_that_applied_first() -
         2,
     ]
     assert list(one.snapshot()) == list(two.snapshot())
+
+
+def test_settings_change_as_expected_or_not_at_all_and_are_in_snapshots() -> None:
+    machine = new_machine()
+
+    def change(changes: dict[str, str | None], expected: dict[str, str | None]) -> object:
+        data = formats.SETTINGS + formats.encode_settings(changes, expected)
+        return machine.apply(Entry(1, 1, EntryType.NORMAL, data), None)
+
+    assert change({"a": "1", "b": "2"}, {"a": None}) == b""
+    assert isinstance(change({"c": "3"}, {"a": None}), KvError)
+    assert change({"b": None}, {"a": "1"}) == b""
+    chunks = machine.snapshot()
+    change({"later": "4"}, {})
+    other = new_machine()
+    other.restore(chunks, "here")
+    assert other.membership.settings == {"a": "1"}

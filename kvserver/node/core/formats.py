@@ -15,8 +15,10 @@ The numbers of kinds and record types stand on disk and between members: never r
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
+
+import orjson
 
 from kvserver import limits
 from kvserver.raft import Entry, HardState
@@ -41,6 +43,8 @@ TOKENS_USED = b"\x0c"
 """Tokens that were used on a member: digest and milliseconds since then, of each."""
 TOKENS_ENDED = b"\x0d"
 """The digests of tokens that nobody used for too long."""
+SETTINGS = b"\x0e"
+"""A change of the settings of a cluster that machines join by a token; see :func:`encode_settings`."""
 FORWARDED = b"\x40"
 """A proposal that another member than the leader took: 16 bytes that identify it there, then a kind and its request."""
 FORWARDED_BYTES = 17
@@ -51,7 +55,7 @@ FORWARDABLE = frozenset(
     kind[0]
     for kind in (
         *(PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_REVOKE, ALARM, MEMBER_PUBLISH),
-        *(AUTH_CHANGE, LOGIN, TOKENS_USED),
+        *(AUTH_CHANGE, LOGIN, TOKENS_USED, SETTINGS),
     )
 )
 """The kinds that any member may propose, as they are or named."""
@@ -119,6 +123,22 @@ def is_forwardable(data: bytes) -> bool:
         except RecordError:
             return False
     return data[0] in FORWARDABLE
+
+
+def encode_settings(changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None = None) -> bytes:
+    """Encode a change of the cluster's settings, without its kind.
+
+    Args:
+        changes: the new values by name; None deletes one.
+        expected: what has to be set, or with None must not be, for any of them to change.
+    """
+    return orjson.dumps([changes, expected or {}])
+
+
+def decode_settings(data: bytes) -> tuple[dict[str, str | None], dict[str, str | None]]:
+    """Decode a change of settings with its kind into the new values and the expected ones."""
+    changes, expected = orjson.loads(data[1:])
+    return changes, expected
 
 
 def encode_login(digest: bytes, revision: int, user: str) -> bytes:

@@ -8,7 +8,7 @@ cluster's over the sorted member ids), so that the same flags give the same ids 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from kvserver import errors
@@ -67,9 +67,21 @@ class Member:
 
 
 class Membership:
-    """The members by id, the ids that were removed, and the version the cluster agreed on."""
+    """The members by id, the ids that were removed, and the version and settings that the cluster agreed on.
 
-    def __init__(self, members: Iterable[Member] = (), removed: Iterable[int] = (), cluster_version: str = "") -> None:
+    Attributes:
+        settings: what ``kvserver.cluster`` keeps outside the key space. Empty until the cluster has a join token, which
+            it gets only when all members understand settings.
+    """
+
+    def __init__(
+        self,
+        members: Iterable[Member] = (),
+        removed: Iterable[int] = (),
+        cluster_version: str = "",
+        settings: Mapping[str, str] | None = None,
+    ) -> None:
+        self.settings = dict(settings or {})
         self._members = {member.member_id: member for member in members}
         self._removed = set(removed)
         self.cluster_version = cluster_version

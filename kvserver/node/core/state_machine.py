@@ -71,6 +71,8 @@ log = logging.getLogger(__name__)
 SNAPSHOT_FORMAT = 1
 SNAPSHOT_FORMAT_WITH_USERS = 2
 """Members of a release without users refuse it, rather than serve everything to everybody."""
+SNAPSHOT_FORMAT_WITH_SETTINGS = 3
+"""Members of a release without join tokens refuse it, rather than forget them. It may have users too."""
 
 _REFUSED_WHEN_CORRUPT = (
     formats.PUT,
@@ -146,8 +148,10 @@ class StateHeader:
 
     def _fields(self) -> dict[str, object]:
         users = {} if self.auth is None else {"auth": self.auth}
+        settings = {"settings": dict(self.membership.settings)} if self.membership.settings else {}
+        without_settings = SNAPSHOT_FORMAT_WITH_USERS if users else SNAPSHOT_FORMAT
         return {
-            "format": SNAPSHOT_FORMAT_WITH_USERS if users else SNAPSHOT_FORMAT,
+            "format": SNAPSHOT_FORMAT_WITH_SETTINGS if settings else without_settings,
             "index": self.index,
             "term": self.term,
             "cluster_id": f"{self.cluster_id:x}",
@@ -158,6 +162,7 @@ class StateHeader:
             "leases": self.leases,
             "alarms": self.alarms,
             **users,
+            **settings,
         }
 
     @classmethod
@@ -173,10 +178,10 @@ class StateHeader:
         """
         try:
             fields = orjson.loads(chunk)
-            if fields["format"] not in (SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_WITH_USERS):
+            if fields["format"] not in (SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_WITH_USERS, SNAPSHOT_FORMAT_WITH_SETTINGS):
                 raise DataDirError(
                     f"{name}: snapshot format {fields['format']!r}, this version reads up to "
-                    f"{SNAPSHOT_FORMAT_WITH_USERS}"
+                    f"{SNAPSHOT_FORMAT_WITH_SETTINGS}"
                 )
             members = [MemberMessage.FromString(bytes.fromhex(text)) for text in fields["members"]]
             state = fields["conf_state"]
@@ -185,7 +190,10 @@ class StateHeader:
                 term=fields["term"],
                 cluster_id=int(fields["cluster_id"], 16),
                 membership=Membership(
-                    map(Member.from_message, members), fields.get("removed", ()), fields["cluster_version"]
+                    map(Member.from_message, members),
+                    fields.get("removed", ()),
+                    fields["cluster_version"],
+                    fields.get("settings"),
                 ),
                 conf_state=ConfState(
                     tuple(state["voters"]),
@@ -196,7 +204,9 @@ class StateHeader:
                 ),
                 leases=[(lease_id, ttl) for lease_id, ttl in fields["leases"]],
                 alarms=[(member_id, kind) for member_id, kind in fields["alarms"]],
-                auth=dict(fields["auth"]) if fields["format"] == SNAPSHOT_FORMAT_WITH_USERS else None,
+                auth=dict(fields["auth"])
+                if "auth" in fields or fields["format"] == SNAPSHOT_FORMAT_WITH_USERS
+                else None,
             )
         except (ValueError, KeyError, TypeError) as error:
             raise DataDirError(f"{name}: the snapshot's header is not of this format: {error!r}") from error
@@ -239,6 +249,8 @@ class StateMachine:
         A compaction sends watchers what they still lack, and a change of rights ends streams and reads."""
         self.on_auth_changed: Callable[[], None] = lambda: None
         """Called when users, roles or whether they count have changed, before anything more is applied."""
+        self.on_settings: Callable[[], None] = lambda: None
+        """Called when the settings of the cluster may have changed."""
         self.conf_state = ConfState()
         self.applied_index = 0
         self.applied_term = 0
@@ -279,6 +291,7 @@ class StateMachine:
             formats.ALARM[0]: self._apply_alarm,
             formats.MEMBER_PUBLISH[0]: self._apply_member_publish,
             formats.CLUSTER_VERSION[0]: self._apply_cluster_version,
+            formats.SETTINGS[0]: self._apply_settings,
             formats.AUTH_CHANGE[0]: self._apply_auth_change,
             formats.LOGIN[0]: self._apply_login,
             formats.TOKENS_USED[0]: self._apply_tokens_used,
@@ -563,6 +576,19 @@ class StateMachine:
         log.info("enabled capabilities for version %s", self.membership.cluster_version)
         return b""
 
+    def _apply_settings(self, data: bytes, request: object) -> Result:
+        changes, expected = formats.decode_settings(data)
+        settings = self.membership.settings
+        if any(settings.get(name) != value for name, value in expected.items()):
+            raise KvError("kvserver: the cluster's settings were changed meanwhile; try again", errors.Code.ABORTED)
+        for name, value in changes.items():
+            if value is None:
+                settings.pop(name, None)
+            else:
+                settings[name] = value
+        self.on_settings()
+        return b""
+
     def _apply_conf_change(self, entry: Entry) -> Result:
         """Change the membership; Raft's configuration follows, unless the change turns out to be impossible by now."""
         change = ConfChange.decode(entry.data)
@@ -728,6 +754,7 @@ class StateMachine:
         self.lessor.adopt(lessor)
         self.watchable.adopted()
         self.on_auth_changed()
+        self.on_settings()
         unfinished = self.store.resume_compaction()
         if unfinished is not None:
             self._add_job(unfinished)
