@@ -17,9 +17,9 @@ from weakref import WeakSet
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
 from recipes._base.lifecycle import any_thread
 from recipes._parts.acquisition import Acquisition
+from recipes._parts.body import Body, HeldObject, OnLost, check_on_lost
 from recipes._parts.callers import current_caller, may_come_back
 from recipes._parts.contender import Contender
-from recipes._parts.holding import Body, HeldObject, OnLost, check_on_lost
 from recipes.client.client import Client
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.keys import to_text

@@ -17,8 +17,9 @@ from types import TracebackType
 from typing import Unpack
 
 from recipes._base.arguments import check_client, in_seconds, whole_number
+from recipes._parts.body import Body, OnLost
 from recipes._parts.contender import Contender, queue_prefix
-from recipes._parts.holding import Body, Held, OnLost
+from recipes._parts.holding import Held
 from recipes._parts.turn_rules import Admission, group_key
 from recipes._parts.wait_until import wait_until
 from recipes.acquirable import Acquirable, HoldOptions

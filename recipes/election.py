@@ -16,8 +16,9 @@ from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
 from recipes._base.lifecycle import Condition
 from recipes._base.models import Storable, to_value
+from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
-from recipes._parts.holding import Held, OnLost
+from recipes._parts.holding import Held
 from recipes._parts.mirror import Change, Mirror
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client

@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from recipes._base.arguments import check_client
+from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
-from recipes._parts.holding import Held, OnLost
+from recipes._parts.holding import Held
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

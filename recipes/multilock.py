@@ -11,8 +11,8 @@ from datetime import timedelta
 
 from recipes._base.arguments import check_client
 from recipes._base.lifecycle import any_thread
+from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender
-from recipes._parts.holding import OnLost
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text

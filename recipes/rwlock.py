@@ -12,8 +12,8 @@ from typing import Unpack
 from weakref import WeakSet
 
 from recipes._base.arguments import check_client
+from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
-from recipes._parts.holding import OnLost
 from recipes._parts.turn_rules import Exclusive
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client

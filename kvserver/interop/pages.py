@@ -46,9 +46,6 @@ BUCKET_HEADER = struct.Struct("<QQ")
 META_BODY = struct.Struct("<IIIIQQQQQ")
 CHECKSUM = struct.Struct("<Q")
 
-ELEMENTS_MAX = 0xFFFE
-"""Elements of a page; one more would mean something else in a list of free pages."""
-
 
 class DatabaseError(DataDirError):
     """A file is no database, or a damaged one, or of a version that cannot be read; the text says what and where."""

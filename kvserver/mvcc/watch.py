@@ -5,9 +5,14 @@ given. A watcher is *synced* when its next revision lies above the revision that
 Synced watchers stand in an index by key and range; :meth:`WatchableStore.flush` announces to them what was written
 since the last flush. Unsynced watchers catch up from the revision log, in :meth:`WatchableStore.sync_unsynced`. Both go
 in steps that count what they cost (``events.Budget``): one revision may have changed very many keys, and very many
-watchers may want the same large events.
+watchers may want the same large events. All work of a step draws on one budget. Say it is 300, a delivery costs 2, and
+a put has 400 watchers::
 
-::
+    step 1   compose the event, deliver to about 150; the budget is used up, and waiting requests are served
+    step 2   a fresh budget: the next 150
+    step 3   the last 100; what is left of the budget goes to the next piece of work
+
+The states of a watcher::
 
     watch(from now on) ---> synced ----------------------+
                               ^                          | deliver returned False (slow),

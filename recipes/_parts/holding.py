@@ -1,10 +1,14 @@
-"""Something held under a session: its token, its guard, its loss, and the body of a ``with`` that depends on it."""
+"""Something held under a session: the base of held locks, leaderships, partitions and jobs. ::
+
+held.fencing_token   # 42, the revision at which its key was created; the next holder's is higher
+held.guard()         # for a txn: "the key of revision 42 is still there"
+held.lost            # set when the session ends or somebody deletes the key
+"""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Literal, Protocol, TypeAlias
+from typing import Protocol
 
 from recipes._base.lifecycle import any_thread
 from recipes.client.clock import SessionState
@@ -12,37 +16,6 @@ from recipes.client.keys import to_text
 from recipes.client.txn import Compare
 from recipes.errors import SessionLostError
 from recipes.session import LostEvent, Session
-
-OnLost: TypeAlias = Literal["cancel", "event"]
-"""What a loss does to the body: cancel it and raise, or only set ``lost``."""
-
-
-def check_on_lost(on_lost: OnLost) -> OnLost:
-    """Return what a loss does to the body if it is one of the choices.
-
-    Raises:
-        ValueError: it is none.
-    """
-    if on_lost not in ("cancel", "event"):
-        raise ValueError(f'on_lost={on_lost!r}: give "cancel" or "event"')
-    return on_lost
-
-
-class HeldObject(Protocol):
-    """What a body can depend on."""
-
-    lost: LostEvent
-    _given_up: bool
-
-    def check(self) -> None:
-        """Raise if it is lost."""
-        ...
-
-    def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
-        ...
-
-    def _dismiss(self) -> None: ...
 
 
 class HeldKey(Protocol):
@@ -155,48 +128,3 @@ class Held:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, fencing_token={self.fencing_token}, lost={self.lost.is_set()})"
-
-
-class Body:
-    """Ties the body of a ``with`` to something held: cancels it on loss, and turns that into an error.
-
-    The cancellation is the body's own affair: it is taken back when the body is left, as ``asyncio.timeout`` does.
-    """
-
-    def __init__(self, held: HeldObject) -> None:
-        self._held = held
-        self._task = asyncio.current_task()
-        self._cancelling = self._task.cancelling() if self._task is not None else 0
-        self._cancelled = False
-        self._over = False
-        held.lost.add_callback(self._cancel)
-
-    def _cancel(self) -> None:
-        if not self._over and not self._held._given_up and self._task is not None:
-            self._cancelled = True
-            self._task.cancel()
-
-    async def leave(self, kind: type[BaseException] | None) -> None:
-        """End the tie as the body is left with an exception of ``kind``, None for none.
-
-        Raises:
-            SessionLostError: it was lost, and the body has no other exception.
-        """
-        lost = self._held.lost.is_set() and not self._held._given_up
-        self._over = True
-        if self._cancelled and self._task is not None:
-            delivered = kind is not None and issubclass(kind, asyncio.CancelledError)
-            from_outside = self._task.uncancel() > self._cancelling
-            if not delivered:
-                # The body ended before the cancellation reached it, or swallowed it; it must not hit what comes next.
-                try:
-                    await asyncio.sleep(0)
-                except asyncio.CancelledError:
-                    if from_outside:
-                        raise
-            elif from_outside:
-                return
-            elif delivered:
-                kind = None
-        if kind is None and lost:
-            raise self._held.lost_error()

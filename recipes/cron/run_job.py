@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import TracebackType
 
-from recipes._parts.holding import Body, Held
+from recipes._parts.body import Body
+from recipes._parts.holding import Held
 from recipes.client.in_time import closing
 from recipes.cron.begun_runs import BegunRuns, Run
 from recipes.queue.job import Claim

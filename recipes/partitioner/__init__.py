@@ -34,8 +34,9 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owner, whole_number
 from recipes._base.functions import check_function
 from recipes._base.lifecycle import Condition, Openable
+from recipes._parts.body import Body
 from recipes._parts.contender import Contender
-from recipes._parts.holding import Body, Held
+from recipes._parts.holding import Held
 from recipes._parts.mirror import Change, Mirror
 from recipes._parts.turn_rules import agree_on_size
 from recipes.client.backoff import BACKOFF_SECONDS_MAX, Backoff

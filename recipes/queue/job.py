@@ -22,7 +22,8 @@ from kvserver.errors import Code
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.models import Model, parse_model
-from recipes._parts.holding import Body, Held
+from recipes._parts.body import Body
+from recipes._parts.holding import Held
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.in_time import closing, opening

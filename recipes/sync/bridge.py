@@ -61,6 +61,8 @@ LOOP_LOOK_SECONDS = 1.0
 
 P = ParamSpec("P")
 T = TypeVar("T")
+H = TypeVar("H")
+"""What the holder of a blocking lock gets."""
 
 
 class BlockingProxy:

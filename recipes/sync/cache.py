@@ -5,19 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import cache as source
-from recipes.sync.bridge import BlockingProxy, advance, answering, call, enter, inner_client, leave, run
+from recipes.sync.bridge import advance, answering, call, inner_client, run
+from recipes.sync.lifecycle import Openable, Reader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.cache import CacheChange
     from recipes.client.types import KeyValue
     from recipes.sync.client import Client
 
 
-class Changes(BlockingProxy):
+class Changes(Reader):
     """The differences of a cache, one at a time; an iterator made by :meth:`Cache.changes`."""
 
     _inner: source.Changes
@@ -42,19 +43,8 @@ class Changes(BlockingProxy):
         """End it; a waiting reader sees its end. May be called again."""
         call(self._inner.close)
 
-    def __iter__(self) -> Changes:
-        return self
 
-    def __enter__(self) -> Changes:
-        return cast("Changes", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
-
-
-class Cache(BlockingProxy):
+class Cache(Openable):
     """All keys below a prefix, in memory; read like a dict from key to key-value.
 
     Args:
@@ -140,22 +130,55 @@ class Cache(BlockingProxy):
         """
         return cast("Cache", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
 
-    def open(self) -> Cache:
+    def open(self) -> Self:
         """List the keys and begin to follow.
 
         Raises:
             ClientError: the servers could not be asked.
         """
-        return cast("Cache", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """Stop following; what is there stays readable, and readers of changes see their end."""
         run(self._inner.close())
 
-    def __enter__(self) -> Cache:
-        return cast("Cache", self._wrap(enter(self._inner)))
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
+class CacheView(Openable):
+    """What a cache holds, seen as something else than keys. Usable while the servers are away.
+
+    Args:
+        name: What it is a view of.
+        cache: The keys.
+    """
+
+    _inner: source.CacheView
+
+    @property
+    def stale_seconds(self) -> float:
+        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
+        return call(lambda: self._inner.stale_seconds)
+
+    def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | timedelta | None = None) -> Self:
+        """Wait until a condition holds, looking at each change.
+
+        Args:
+            condition: Given the view, returns whether it is as wanted.
+            timeout: Seconds to wait; for ever when None.
+
+        Raises:
+            TimeoutError: it did not come true in time.
+            ClientError: the servers refused to tell more.
+        """
+        return cast("Self", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
+
+    def open(self) -> Self:
+        """List what is there and begin to follow.
+
+        Raises:
+            ClientError: the servers could not be asked.
+        """
+        return cast("Self", self._wrap(run(self._inner.open())))
+
+    def close(self) -> None:
+        """Stop following; what is there stays readable."""
+        run(self._inner.close())

@@ -5,16 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.queue import consumer as source
-from recipes.sync.bridge import BlockingProxy, advance, enter, leave, run
+from recipes.sync.bridge import advance, run
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.sync.job import Job
 
 
-class Consumer(BlockingProxy):
+class Consumer(Openable):
     """Takes jobs from a queue, one at a time or several at once; made by ``Queue.consumer``.
 
     A consumer that lost its session goes on with a new one; the jobs it had are lost, and handed out again.
@@ -51,19 +52,19 @@ class Consumer(BlockingProxy):
         """
         return cast("Job | None", self._wrap(run(self._inner.try_claim())))
 
-    def __iter__(self) -> Consumer:
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job:
         return cast("Job", self._wrap(advance(self._inner)))
 
-    def open(self) -> Consumer:
+    def open(self) -> Self:
         """Make the session that keeps the claims.
 
         Raises:
             ClientError: no lease could be had.
         """
-        return cast("Consumer", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """End the session: jobs that are not settled are free for others at once. May be called again.
@@ -71,11 +72,3 @@ class Consumer(BlockingProxy):
         While the servers are away this takes no longer than the client's timeout; the jobs are free after the ttl.
         """
         run(self._inner.close())
-
-    def __enter__(self) -> Consumer:
-        return cast("Consumer", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from recipes import cron as source
-from recipes.sync.bridge import BlockingProxy, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import advance, call, inner_client, leave, run, working
+from recipes.sync.lifecycle import Reader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Cron(BlockingProxy):
+class Cron(Reader):
     """A timetable that many processes keep together: at each time, one of them runs the job.
 
     Args:
@@ -138,9 +139,3 @@ class Cron(BlockingProxy):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._inner, kind, error, traceback)
-
-    def __iter__(self) -> Cron:
-        return self
-
-    def __enter__(self) -> Cron:
-        return cast("Cron", self._wrap(enter(self._inner)))

@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import discovery as source
-from recipes.sync.bridge import BlockingProxy, Within, answering, call, enter, inner_client, leave, run, telling
+from recipes.sync.bridge import Within, answering, call, inner_client, run, telling
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from datetime import timedelta
     from pathlib import Path
-    from types import TracebackType
+    from typing import Self
 
     from recipes.balancing import Ejection, Strategy
     from recipes.discovery import InstanceChange
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from recipes.sync.client import Client
 
 
-class Discovery(BlockingProxy):
+class Discovery(Openable):
     """The live instances of a service; made by ``Registry.discover``.
 
     Args:
@@ -155,22 +156,14 @@ class Discovery(BlockingProxy):
         call(self._inner.on_change, telling(listener))
         return listener
 
-    def open(self) -> Discovery:
+    def open(self) -> Self:
         """List the instances and begin to follow.
 
         Raises:
             ClientError: the servers could not be asked, and there is no cache to begin with.
         """
-        return cast("Discovery", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """Stop following."""
         run(self._inner.close())
-
-    def __enter__(self) -> Discovery:
-        return cast("Discovery", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

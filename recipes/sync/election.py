@@ -5,22 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import election as source
-from recipes.sync.bridge import BlockingProxy, Event, Stream, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Stream, call, enter, inner_client, leave, run
+from recipes.sync.holding import Held
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
 
     from recipes._base.models import Storable
-    from recipes._parts.holding import OnLost
-    from recipes.client.txn import Compare
+    from recipes._parts.body import OnLost
     from recipes.election import Leader
-    from recipes.errors import SessionLostError
     from recipes.sync.client import Client
     from recipes.sync.session import Session
 
 
-class Leadership(BlockingProxy):
+class Leadership(Held):
     """A leadership that is held; made by :class:`Election`."""
 
     _inner: source.Leadership
@@ -41,47 +40,6 @@ class Leadership(BlockingProxy):
             Whether it led until now; False when the leadership had been lost.
         """
         return run(self._inner.resign())
-
-    @property
-    def session(self) -> Session:
-        """What keeps it."""
-        return cast("Session", self._wrap(self._inner.session))
-
-    @property
-    def lost(self) -> Event:
-        """Set when it is lost: the session ended, or somebody deleted its key."""
-        return cast("Event", self._wrap(self._inner.lost))
-
-    @property
-    def key(self) -> str:
-        """The key, below the client's namespace."""
-        return self._inner.key
-
-    @property
-    def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
-        return self._inner.fencing_token
-
-    def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
-
-        ::
-
-            kv.txn(when=[held.guard()], then=[Put("result", "...")])
-        """
-        return self._inner.guard()
-
-    def check(self) -> None:
-        """Raise if it is lost.
-
-        Raises:
-            SessionLostError: it is.
-        """
-        self._inner.check()
-
-    def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
-        return self._inner.lost_error()
 
 
 class Election(BlockingProxy):

@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import group as source
-from recipes.sync.bridge import BlockingProxy, advance, answering, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, advance, call, inner_client, run
+from recipes.sync.cache import CacheView
+from recipes.sync.lifecycle import Openable, Reader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.group import Member, MemberChange
     from recipes.sync.client import Client
@@ -57,7 +58,7 @@ class Group(BlockingProxy):
         return cast("GroupView", self._wrap(call(self._inner.view)))
 
 
-class Membership(BlockingProxy):
+class Membership(Openable):
     """One member, there until closed; made by ``Group.join``.
 
     Attributes:
@@ -88,29 +89,21 @@ class Membership(BlockingProxy):
         """
         run(self._inner.update(data, timeout=timeout))
 
-    def open(self, *, timeout: float | timedelta | None = None) -> Membership:
+    def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Join, and wait until others can see it.
 
         Raises:
             TimeoutError: it was not in time; nothing is left behind.
             ClientError: the servers refused.
         """
-        return cast("Membership", self._wrap(run(self._inner.open(timeout=timeout))))
+        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
         """Leave. Runs to its end despite cancellation."""
         run(self._inner.close())
 
-    def __enter__(self) -> Membership:
-        return cast("Membership", self._wrap(enter(self._inner)))
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
-
-
-class GroupView(BlockingProxy):
+class GroupView(CacheView):
     """The members of a group, in memory; made by ``Group.view``. Usable while the servers are away.
 
     ::
@@ -135,48 +128,8 @@ class GroupView(BlockingProxy):
         """
         return cast("MemberChanges", self._wrap(call(self._inner.changes)))
 
-    @property
-    def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
-        return call(lambda: self._inner.stale_seconds)
 
-    def wait_for(
-        self, condition: Callable[[GroupView], bool], *, timeout: float | timedelta | None = None
-    ) -> GroupView:
-        """Wait until a condition holds, looking at each change.
-
-        Args:
-            condition: Given the view, returns whether it is as wanted.
-            timeout: Seconds to wait; for ever when None.
-
-        Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
-        """
-        return cast("GroupView", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
-
-    def open(self) -> GroupView:
-        """List what is there and begin to follow.
-
-        Raises:
-            ClientError: the servers could not be asked.
-        """
-        return cast("GroupView", self._wrap(run(self._inner.open())))
-
-    def close(self) -> None:
-        """Stop following; what is there stays readable."""
-        run(self._inner.close())
-
-    def __enter__(self) -> GroupView:
-        return cast("GroupView", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
-
-
-class MemberChanges(BlockingProxy):
+class MemberChanges(Reader):
     """Who joins and leaves, one at a time: an iterator made by :meth:`GroupView.changes`."""
 
     _inner: source.MemberChanges
@@ -199,14 +152,3 @@ class MemberChanges(BlockingProxy):
     def close(self) -> None:
         """End it; a waiting reader sees its end. May be called again."""
         call(self._inner.close)
-
-    def __iter__(self) -> MemberChanges:
-        return self
-
-    def __enter__(self) -> MemberChanges:
-        return cast("MemberChanges", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

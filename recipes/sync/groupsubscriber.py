@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, cast
 from recipes import groupsubscriber as source
 from recipes.groupsubscriber import DRAIN_SECONDS
 from recipes.sync.bridge import BlockingProxy, advance, call, enter, leave, run, working
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
     from types import TracebackType
+    from typing import Self
 
     from recipes.client.txn import Compare
     from recipes.groupsubscriber.deadletters import DeadLetter
@@ -72,7 +74,7 @@ class Delivery(BlockingProxy):
         leave(self._inner, kind, error, traceback)
 
 
-class GroupSubscriber(BlockingProxy):
+class GroupSubscriber(Openable):
     """A member of a consumer group; made by ``Topic.consume``.
 
     An iterator of :class:`Delivery`. Several threads may read it, to handle messages at the same time.
@@ -114,7 +116,7 @@ class GroupSubscriber(BlockingProxy):
         """
         return cast("Delivery", self._wrap(run(self._inner.next(timeout=timeout))))
 
-    def __iter__(self) -> GroupSubscriber:
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Delivery:
@@ -191,14 +193,14 @@ class GroupSubscriber(BlockingProxy):
         """
         return run(self._inner.retry(*ids, timeout=timeout))
 
-    def open(self) -> GroupSubscriber:
+    def open(self) -> Self:
         """Join the group.
 
         Raises:
             SizeConflictError: the other members divide the topic into another number of shards.
             ClientError: the servers could not be asked.
         """
-        return cast("GroupSubscriber", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """Leave the group. Messages that were handed out and not done go to other members.
@@ -207,11 +209,3 @@ class GroupSubscriber(BlockingProxy):
         soon after a cancellation; messages that were handled last may come again then.
         """
         run(self._inner.close())
-
-    def __enter__(self) -> GroupSubscriber:
-        return cast("GroupSubscriber", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

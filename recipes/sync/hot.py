@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, cast
+from typing import TYPE_CHECKING, Generic
 
 from recipes.config import hot as source
 from recipes.config.binding import Model
 from recipes.config.hot import RESYNC_SECONDS
-from recipes.sync.bridge import (
-    BlockingProxy,
-    answering,
-    call,
-    enter,
-    inner_client,
-    leave,
-    registering,
-    run,
-    telling,
-    working,
-)
+from recipes.sync.bridge import answering, call, inner_client, registering, run, telling, working
+from recipes.sync.follower import Follower
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
     from pathlib import Path
-    from types import TracebackType
     from typing import Literal
 
     from recipes.client.types import Json
     from recipes.config.document import DocumentFormat
     from recipes.errors import ConfigInvalidError
     from recipes.sync.client import Client
-    from recipes.sync.store import ConfigStore
 
 
-class HotConfig(BlockingProxy, Generic[Model]):
+class HotConfig(Follower[Model], Generic[Model]):
     """A configuration kept current.
 
     Args:
@@ -226,40 +214,3 @@ class HotConfig(BlockingProxy, Generic[Model]):
             ConfigConflictError: somebody else staged another one meanwhile.
         """
         return run(self._inner.stage(value, percent=percent, labels=labels, why=why, who=who, timeout=timeout))
-
-    @property
-    def store(self) -> ConfigStore:
-        return cast("ConfigStore", self._wrap(self._inner.store))
-
-    @property
-    def refused(self) -> int:
-        return self._inner.refused
-
-    @property
-    def last_error(self) -> ConfigInvalidError | None:
-        return self._inner.last_error
-
-    @property
-    def unknown_fields(self) -> dict[str, str]:
-        return self._inner.unknown_fields
-
-    def open(self) -> HotConfig[Model]:
-        """Read the configuration and begin to follow it.
-
-        Raises:
-            ConfigInvalidError: there is none that is valid, neither stored nor cached, and no default.
-            ClientError: the servers could not be asked, and there is neither a cache nor a default.
-        """
-        return cast("HotConfig[Model]", self._wrap(run(self._inner.open())))
-
-    def close(self) -> None:
-        """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
-        run(self._inner.close())
-
-    def __enter__(self) -> HotConfig[Model]:
-        return cast("HotConfig[Model]", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

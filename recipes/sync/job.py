@@ -6,21 +6,22 @@ from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.models import Model
 from recipes.queue import job as source
-from recipes.sync.bridge import BlockingProxy, Event, call, enter, leave, run
+from recipes.sync.bridge import call, enter, leave, run
+from recipes.sync.holding import Held
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from datetime import timedelta
     from types import TracebackType
+    from typing import Self
 
-    from recipes.client.txn import Compare, Operation
+    from recipes.client.txn import Operation
     from recipes.client.types import Json
     from recipes.errors import SessionLostError
     from recipes.queue.job import QueueItem
-    from recipes.sync.session import Session
 
 
-class Job(BlockingProxy):
+class Job(Held):
     """An item that a consumer has; made by :class:`~recipes.queue.consumer.Consumer`.
 
     ``with job:`` acknowledges the item at the end of the body. After an exception the item is tried again a while
@@ -117,47 +118,10 @@ class Job(BlockingProxy):
         """Return an error that says that the job was lost, and why."""
         return call(self._inner.lost_error)
 
-    def __enter__(self) -> Job:
-        return cast("Job", self._wrap(enter(self._inner)))
+    def __enter__(self) -> Self:
+        return cast("Self", self._wrap(enter(self._inner)))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._inner, kind, error, traceback)
-
-    @property
-    def session(self) -> Session:
-        """What keeps it."""
-        return cast("Session", self._wrap(self._inner.session))
-
-    @property
-    def lost(self) -> Event:
-        """Set when it is lost: the session ended, or somebody deleted its key."""
-        return cast("Event", self._wrap(self._inner.lost))
-
-    @property
-    def key(self) -> str:
-        """The key, below the client's namespace."""
-        return self._inner.key
-
-    @property
-    def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
-        return self._inner.fencing_token
-
-    def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
-
-        ::
-
-            kv.txn(when=[held.guard()], then=[Put("result", "...")])
-        """
-        return self._inner.guard()
-
-    def check(self) -> None:
-        """Raise if it is lost.
-
-        Raises:
-            SessionLostError: it is.
-        """
-        self._inner.check()

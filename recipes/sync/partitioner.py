@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import partitioner as source
-from recipes.sync.bridge import BlockingProxy, Event, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import Event, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.holding import Held
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
     from types import TracebackType
+    from typing import Self
 
-    from recipes.client.txn import Compare
-    from recipes.errors import SessionLostError
     from recipes.sync.client import Client
-    from recipes.sync.session import Session
 
 
-class Partition(BlockingProxy):
+class Partition(Held):
     """A partition that this member owns; made by :class:`Partitioner`.
 
     Whoever takes a partition owes its :meth:`release`. ``with partition:`` releases it at the end, and cancels
@@ -56,57 +56,16 @@ class Partition(BlockingProxy):
         """
         return run(self._inner.release())
 
-    def __enter__(self) -> Partition:
-        return cast("Partition", self._wrap(enter(self._inner)))
+    def __enter__(self) -> Self:
+        return cast("Self", self._wrap(enter(self._inner)))
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._inner, kind, error, traceback)
 
-    @property
-    def session(self) -> Session:
-        """What keeps it."""
-        return cast("Session", self._wrap(self._inner.session))
 
-    @property
-    def lost(self) -> Event:
-        """Set when it is lost: the session ended, or somebody deleted its key."""
-        return cast("Event", self._wrap(self._inner.lost))
-
-    @property
-    def key(self) -> str:
-        """The key, below the client's namespace."""
-        return self._inner.key
-
-    @property
-    def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
-        return self._inner.fencing_token
-
-    def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
-
-        ::
-
-            kv.txn(when=[held.guard()], then=[Put("result", "...")])
-        """
-        return self._inner.guard()
-
-    def check(self) -> None:
-        """Raise if it is lost.
-
-        Raises:
-            SessionLostError: it is.
-        """
-        self._inner.check()
-
-    def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
-        return self._inner.lost_error()
-
-
-class Partitioner(BlockingProxy):
+class Partitioner(Openable):
     """A member of a group that divides partitions among its members, each partition to one of them.
 
     Args:
@@ -185,7 +144,7 @@ class Partitioner(BlockingProxy):
         """
         return cast("Partition", self._wrap(run(self._inner.next(timeout=timeout))))
 
-    def __iter__(self) -> Partitioner:
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Partition:
@@ -213,7 +172,7 @@ class Partitioner(BlockingProxy):
         """
         call(self._inner.stop)
 
-    def open(self, *, timeout: float | timedelta | None = None) -> Partitioner:
+    def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Join the group. Cancelling leaves nothing behind.
 
         Args:
@@ -225,7 +184,7 @@ class Partitioner(BlockingProxy):
             SizeConflictError: the group has another number of partitions.
             ClientError: the servers refused.
         """
-        return cast("Partitioner", self._wrap(run(self._inner.open(timeout=timeout))))
+        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
         """Leave the group: partitions that are still worked on are lost, the others take over at once.
@@ -234,11 +193,3 @@ class Partitioner(BlockingProxy):
         soon after a cancellation, and what is left behind ends with the ttl.
         """
         run(self._inner.close())
-
-    def __enter__(self) -> Partitioner:
-        return cast("Partitioner", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -5,16 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import ratelimiter as source
-from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
+from recipes.sync.bridge import call, inner_client, run
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.sync.client import Client
 
 
-class RateLimiter(BlockingProxy):
+class RateLimiter(Openable):
     """At most so many calls a second, over all processes that use the same name.
 
     In any span of time there are at most ``rate`` calls a second, plus ``burst``, plus one for each process. Busy
@@ -81,23 +82,15 @@ class RateLimiter(BlockingProxy):
         """How many calls a second this process may make at present; 0 before it has joined."""
         return call(lambda: self._inner.share)
 
-    def open(self) -> RateLimiter:
+    def open(self) -> Self:
         """Join. The first call does so too.
 
         Raises:
             ClientError: no server answered.
             RuntimeError: it was closed.
         """
-        return cast("RateLimiter", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """Leave: the others get this process's share. Those who still wait get a RuntimeError."""
         run(self._inner.close())
-
-    def __enter__(self) -> RateLimiter:
-        return cast("RateLimiter", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

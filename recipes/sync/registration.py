@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import registration as source
-from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import call, inner_client, run, working
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.formats import Format
     from recipes.instance import Instance, Status
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from recipes.sync.session import Session
 
 
-class Registration(BlockingProxy):
+class Registration(Openable):
     """One instance, kept registered until closed; made by ``Registry.register``.
 
     Attributes:
@@ -121,7 +122,7 @@ class Registration(BlockingProxy):
         """
         run(self._inner.registered(timeout=timeout))
 
-    def open(self, *, timeout: float | timedelta | None = None) -> Registration:
+    def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Register, and wait until the record is stored.
 
         With a health check that does not pass yet, or with ``wait=False``, return before: :meth:`registered` waits.
@@ -133,11 +134,11 @@ class Registration(BlockingProxy):
             TimeoutError: it was not in time; nothing is left behind.
             ClientError: the servers refused, or none could be reached.
         """
-        return cast("Registration", self._wrap(run(self._inner.open(timeout=timeout))))
+        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
-    def __await__(self) -> Generator[object, None, Registration]:
+    def __await__(self) -> Generator[object, None, Self]:
         """``registry.register(...)`` opens it."""
-        return cast("Generator[object, None, Registration]", self._wrap(call(self._inner.__await__)))
+        return cast("Generator[object, None, Self]", self._wrap(call(self._inner.__await__)))
 
     def close(self) -> None:
         """Take the record out, after marking it as draining for the time given as ``drain``.
@@ -147,11 +148,3 @@ class Registration(BlockingProxy):
         is the parent's.
         """
         run(self._inner.close())
-
-    def __enter__(self) -> Registration:
-        return cast("Registration", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast, overload
+from typing import TYPE_CHECKING, cast
 
 from recipes import rwlock as source
-from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
+from recipes.sync.acquirable import Acquirable
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run
+from recipes.sync.lock import HeldLock
 
 if TYPE_CHECKING:
     from datetime import timedelta
-    from types import TracebackType
-    from typing import Literal
 
-    from recipes._parts.holding import OnLost
+    from recipes._parts.body import OnLost
     from recipes.client.types import KeyValue
     from recipes.sync.client import Client
-    from recipes.sync.lock import HeldLock
     from recipes.sync.session import Session
 
 
@@ -93,71 +92,7 @@ class RWLock(BlockingProxy):
         return run(self._inner.contenders(timeout=timeout))
 
 
-class ReadWriteSide(BlockingProxy):
+class ReadWriteSide(Acquirable[HeldLock]):
     """One side of a read-write lock; made by :class:`RWLock`."""
 
     _inner: source.ReadWriteSide
-
-    @property
-    def held(self) -> HeldLock | None:
-        """What is held now: by the calling thread, else by the last that acquired it; None when nothing is."""
-        return cast("HeldLock | None", self._wrap(self._inner.held))
-
-    @overload
-    def acquire(self, blocking: Literal[False, 0]) -> HeldLock | None: ...  # type: ignore[overload-overlap]
-
-    @overload
-    def acquire(
-        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
-    ) -> HeldLock: ...
-
-    def acquire(
-        self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
-    ) -> HeldLock | None:
-        """Acquire, first come, first served: wait in line until it is the caller's turn.
-
-        Args:
-            blocking: False, or 0, not to wait at all, as :meth:`try_acquire`: the result is None when it is not free.
-                Another number is taken for ``timeout``.
-            timeout: Seconds to wait, also while the servers are away; for ever when None, also if the object has a
-                timeout, which is for ``with``. Then only the first contact is limited, by the client's timeout.
-
-        Raises:
-            AcquireTimeoutError: the time passed. Its place in the queue is given up, at once or, if the servers do not
-                answer, in the background.
-            SessionLostError: the session ended while waiting.
-            ClientError: the servers refused, or could not be reached.
-            RuntimeError: the calling thread has it already.
-        """
-        return cast("HeldLock | None", self._wrap(run(self._inner.acquire(blocking, timeout))))
-
-    def try_acquire(self) -> HeldLock | None:
-        """Acquire if that needs no waiting; return None if it does.
-
-        Raises:
-            OutcomeUnknownError: the answer was lost; nothing is left in the queue.
-            ClientError: the servers refused, or could not be reached.
-        """
-        return cast("HeldLock | None", self._wrap(run(self._inner.try_acquire())))
-
-    def release(self) -> bool:
-        """Release what is held.
-
-        A cancelled call releases too. The call takes no longer than the client's timeout: while the servers are away,
-        releasing goes on in the background for as long as the client is open; otherwise the hold ends with its ttl.
-
-        Returns:
-            Whether it was held until now; False when it had been lost.
-
-        Raises:
-            NotHeldError: it is not held.
-        """
-        return run(self._inner.release())
-
-    def __enter__(self) -> HeldLock:
-        return cast("HeldLock", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -5,19 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import session as source
-from recipes.sync.bridge import BlockingProxy, Event, call, enter, inner_client, leave, run, telling
+from recipes.sync.bridge import Event, call, inner_client, run, telling
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.client.clock import SessionState
     from recipes.errors import SessionLostError
     from recipes.sync.client import Client
 
 
-class Session(BlockingProxy):
+class Session(Openable):
     """A lease that is kept alive until it is closed or lost.
 
     Args:
@@ -100,7 +101,7 @@ class Session(BlockingProxy):
         """Stop calling a listener."""
         call(self._inner.remove_listener, telling(listener))
 
-    def open(self, *, timeout: float | timedelta | None = None) -> Session:
+    def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Grant the lease and begin to keep it alive. Cancelling leaves no lease behind.
 
         Args:
@@ -109,7 +110,7 @@ class Session(BlockingProxy):
         Raises:
             ClientError: no lease could be had.
         """
-        return cast("Session", self._wrap(run(self._inner.open(timeout=timeout))))
+        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
         """Revoke the lease: everything it keeps is deleted at once. May be called again; survives cancellation.
@@ -118,11 +119,3 @@ class Session(BlockingProxy):
         then revoked in the background for as long as the client is open, and ends with its ttl otherwise.
         """
         run(self._inner.close())
-
-    def __enter__(self) -> Session:
-        return cast("Session", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -5,17 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import subscriber as source
-from recipes.sync.bridge import BlockingProxy, Stream, advance, call, enter, leave, run, telling
+from recipes.sync.bridge import Stream, advance, call, enter, run, telling
+from recipes.sync.lifecycle import Reader
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.subscriber import Message, Resync
 
 
-class Subscriber(BlockingProxy):
+class Subscriber(Reader):
     """Messages in order, one at a time; made by ``Topic.subscribe``. Outages are waited out.
 
     Read :meth:`messages`. The subscriber itself is an iterator too, of messages and of a :class:`Resync` where
@@ -80,13 +81,5 @@ class Subscriber(BlockingProxy):
         """End the subscription; a reader sees its end. May be called again."""
         call(self._inner.close)
 
-    def __enter__(self) -> Subscriber:
-        return cast("Subscriber", self._wrap(enter(self._inner)))
-
-    def __iter__(self) -> Subscriber:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
+    def __enter__(self) -> Self:
+        return cast("Self", self._wrap(enter(self._inner)))

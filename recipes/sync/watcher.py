@@ -5,16 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.client import watcher as source
-from recipes.sync.bridge import BlockingProxy, advance, call, enter, leave, run
+from recipes.sync.bridge import advance, call, enter, run
+from recipes.sync.lifecycle import Reader
 
 if TYPE_CHECKING:
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes.client.types import WatchEvent
 
 
-class Watcher(BlockingProxy):
+class Watcher(Reader):
     """Events of a key or range, one at a time: an iterator, made by ``Client.watch``.
 
     It runs from the moment it is made. Close it, or use ``with``, when you stop before its end; dropping it has
@@ -69,13 +70,5 @@ class Watcher(BlockingProxy):
         """End the watch; a reader waiting for an event sees its end. May be called again."""
         call(self._inner.close)
 
-    def __enter__(self) -> Watcher:
-        return cast("Watcher", self._wrap(enter(self._inner)))
-
-    def __iter__(self) -> Watcher:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
+    def __enter__(self) -> Self:
+        return cast("Self", self._wrap(enter(self._inner)))

@@ -2,30 +2,27 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast, overload
+from typing import TYPE_CHECKING, cast
 
 from recipes import work as source
-from recipes._base.models import Model
 from recipes.queue import RETRY_DELAY_SECONDS
-from recipes.sync.bridge import BlockingProxy, Event, advance, answering, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import BlockingProxy, advance, call, inner_client, run, working
+from recipes.sync.cache import CacheView
+from recipes.sync.job import Job
+from recipes.sync.lifecycle import Openable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
     from datetime import timedelta
-    from types import TracebackType
+    from typing import Self
 
     from recipes._base.models import Storable
-    from recipes.client.txn import Compare, Operation
-    from recipes.client.types import Json
-    from recipes.errors import SessionLostError
-    from recipes.queue.job import QueueItem
     from recipes.sync.client import Client
     from recipes.sync.queue import Queue
-    from recipes.sync.session import Session
     from recipes.work import Progress
 
 
-class WorkJob(BlockingProxy):
+class WorkJob(Job):
     """A :class:`~recipes.queue.job.Job` with progress and a result, as a :class:`Worker` has it."""
 
     _inner: source.WorkJob
@@ -46,135 +43,6 @@ class WorkJob(BlockingProxy):
     def set_result(self, result: Storable) -> None:
         """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
         call(self._inner.set_result, result)
-
-    @property
-    def item(self) -> QueueItem:
-        """What was put, and which try this is."""
-        return self._inner.item
-
-    @property
-    def id(self) -> str:
-        """The item's id; the same at every try."""
-        return self._inner.id
-
-    @property
-    def value(self) -> bytes:
-        """What was put."""
-        return self._inner.value
-
-    @property
-    def text(self) -> str:
-        """What was put, as UTF-8 text."""
-        return self._inner.text
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return what was put, parsed as JSON.
-
-        Args:
-            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
-
-        Raises:
-            ValueError: the value is no JSON, or does not fit the model.
-        """
-        return cast("Json | Model", call(cast("Callable[..., object]", self._inner.json), model))
-
-    @property
-    def tries(self) -> int:
-        """Which try this is, from 1."""
-        return self._inner.tries
-
-    def ack(self, then: Sequence[Operation] = ()) -> int:
-        """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
-
-        Args:
-            then: What else to write in the same txn, such as the result. It is written if and only if this consumer
-                still had the job, so exactly once.
-
-        Returns:
-            The revision at which the item left the queue.
-
-        Raises:
-            SessionLostError: the job was lost; another consumer has the item or will get it.
-            OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
-            NotHeldError: the job was acknowledged or given back already.
-        """
-        return run(self._inner.ack(then))
-
-    def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
-        """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
-        last try.
-
-        Args:
-            error: What went wrong, for people who look.
-            delay: Seconds before the item is tried again.
-
-        Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
-        """
-        run(self._inner.nack(error, delay=delay))
-
-    def release(self) -> None:
-        """Give the item back as if it had never been handed out: the try does not count.
-
-        Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
-        """
-        run(self._inner.release())
-
-    def lost_error(self) -> SessionLostError:
-        """Return an error that says that the job was lost, and why."""
-        return call(self._inner.lost_error)
-
-    def __enter__(self) -> WorkJob:
-        return cast("WorkJob", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
-
-    @property
-    def session(self) -> Session:
-        """What keeps it."""
-        return cast("Session", self._wrap(self._inner.session))
-
-    @property
-    def lost(self) -> Event:
-        """Set when it is lost: the session ended, or somebody deleted its key."""
-        return cast("Event", self._wrap(self._inner.lost))
-
-    @property
-    def key(self) -> str:
-        """The key, below the client's namespace."""
-        return self._inner.key
-
-    @property
-    def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
-        return self._inner.fencing_token
-
-    def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
-
-        ::
-
-            kv.txn(when=[held.guard()], then=[Put("result", "...")])
-        """
-        return self._inner.guard()
-
-    def check(self) -> None:
-        """Raise if it is lost.
-
-        Raises:
-            SessionLostError: it is.
-        """
-        self._inner.check()
 
 
 class Work(BlockingProxy):
@@ -339,7 +207,7 @@ class Work(BlockingProxy):
         return cast("WorkView", self._wrap(call(self._inner.view)))
 
 
-class Worker(BlockingProxy):
+class Worker(Openable):
     """Takes jobs from the pool and from its inbox, which goes first; made by ``Work.worker``.
 
     An exception in the body of a loop over it ends the loop, as anywhere; ``Work.run`` is the loop that goes on.
@@ -370,19 +238,19 @@ class Worker(BlockingProxy):
         """
         return cast("WorkJob", self._wrap(run(self._inner.next(timeout=timeout))))
 
-    def __iter__(self) -> Worker:
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> WorkJob:
         return cast("WorkJob", self._wrap(advance(self._inner)))
 
-    def open(self) -> Worker:
+    def open(self) -> Self:
         """Join the pool.
 
         Raises:
             ClientError: the servers refused.
         """
-        return cast("Worker", self._wrap(run(self._inner.open())))
+        return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
         """Leave the pool: jobs that are not done are free for others at once. A cancellation does not prevent it.
@@ -391,16 +259,8 @@ class Worker(BlockingProxy):
         """
         run(self._inner.close())
 
-    def __enter__(self) -> Worker:
-        return cast("Worker", self._wrap(enter(self._inner)))
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
-
-
-class WorkView(BlockingProxy):
+class WorkView(CacheView):
     """The workers of a pool and the jobs under way, in memory; made by ``Work.view``.
 
     Usable while the servers are away.
@@ -420,41 +280,3 @@ class WorkView(BlockingProxy):
     def jobs(self) -> list[Progress]:
         """The jobs under way, in the order of their ids."""
         return call(lambda: self._inner.jobs)
-
-    @property
-    def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
-        return call(lambda: self._inner.stale_seconds)
-
-    def wait_for(self, condition: Callable[[WorkView], bool], *, timeout: float | timedelta | None = None) -> WorkView:
-        """Wait until a condition holds, looking at each change.
-
-        Args:
-            condition: Given the view, returns whether it is as wanted.
-            timeout: Seconds to wait; for ever when None.
-
-        Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
-        """
-        return cast("WorkView", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
-
-    def open(self) -> WorkView:
-        """List what is there and begin to follow.
-
-        Raises:
-            ClientError: the servers could not be asked.
-        """
-        return cast("WorkView", self._wrap(run(self._inner.open())))
-
-    def close(self) -> None:
-        """Stop following; what is there stays readable."""
-        run(self._inner.close())
-
-    def __enter__(self) -> WorkView:
-        return cast("WorkView", self._wrap(enter(self._inner)))
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)

@@ -23,8 +23,9 @@ from recipes import (
     Session,
     SessionLostError,
 )
+from recipes._parts.body import HeldObject
 from recipes._parts.contender import Contender
-from recipes._parts.holding import Held, HeldObject
+from recipes._parts.holding import Held
 from recipes.acquirable import Acquirable
 from recipes.client.channel import Channel
 from recipes.client.txn import Compare

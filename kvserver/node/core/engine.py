@@ -17,10 +17,15 @@ Rules kept here:
 
 - Nothing is answered before it is applied, nothing applied before it is committed, and the member counts itself towards
   a commit only after ``persisted``. Votes and acknowledgements leave only after it too.
-- A member without others (``is_alone``) lets nobody know of an entry before ``tell``. So its shell may say
-  ``persisted`` while the disk is still writing, and apply meanwhile, if it waits for the disk before ``tell`` and the
-  next order. This holds only for a write that contains nothing but entries: other records are promises to other members
-  (a vote), or marks on which the member acts at once.
+- A member without others (``is_alone``) may apply while its disk still writes, since nobody learns of an entry before
+  ``tell``::
+
+      wal.begin(write)                          the disk begins with put a=1
+      engine.persisted(write); engine.apply()   a=1 is in memory, and nobody can see it
+      wal.finish(); engine.tell()               it is durable: now the answer and the events leave
+
+  This holds only for a write of nothing but entries: other records are promises to other members (a vote), or marks on
+  which the member acts at once. The next write begins only after ``wal.finish``.
 - At most one write is outstanding; what arrives meanwhile goes together into the next one (group commit).
 - ``apply`` reads no clock and no randomness: what an entry needs of both was decided before it was proposed.
 - Long work (compaction, large reads, hashes, watchers catching up) runs as generators, one bounded slice a

@@ -26,6 +26,9 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Lock", "MultiLock", "RWLock", "Semaph
 """Their constructors touch nothing that lives on the loop. Locks are made for each use, and the way to the loop costs
 more than making one; a client in a module starts no thread in the master of a prefork server."""
 
+HELD_VARIABLE = ("recipes.acquirable", "H")
+"""The one type variable that stands for proxies. Its bound is asynchronous, so the bridge has a twin without one."""
+
 
 class ClassWriter:
     """Writes one class."""
@@ -79,6 +82,9 @@ class ClassWriter:
         if name in member.types:
             return self._translated(Member(member.node, self.name, {}), member.types[name])
         where = definition(member.module, name)
+        if where == HELD_VARIABLE:
+            self.module.bridge.add(name)
+            return ast.Name(name)
         if where == ("collections.abc", "AsyncIterator"):
             self.module.types.add(("collections.abc", "Iterator"))
             return ast.Name("Iterator")
@@ -106,7 +112,7 @@ class ClassWriter:
                 if node.id in member.types:
                     return True
                 where = definition(member.module, node.id)
-                if is_event(where) or needs_proxy(where):
+                if where in (HELD_VARIABLE, ("typing", "Self")) or is_event(where) or needs_proxy(where):
                     return True
         return False
 
@@ -183,20 +189,31 @@ class ClassWriter:
         assert node is not None
         own = self.name[1]
         variables = type_variables(node)
-        self.module.runtime |= {definition(self.name[0], variable) for variable in variables}
-        if variables:
-            self.module.runtime.add(("typing", "Generic"))
-        generic = f", Generic[{', '.join(variables)}]" if variables else ""
+        if any(definition(self.name[0], variable) == HELD_VARIABLE for variable in variables):
+            self.module.types.add(("typing", "Any"))
+            variables = ["Any"]
         given = f"[{', '.join(variables)}]" if variables else ""
-        lines = [
-            f"class {own}(BlockingProxy{generic}):",
-            documentation(node, 1),
-            f"    _inner: source.{own}{given}",
-            "",
-        ]
+        parents = ", ".join(self.parents(node))
+        lines = [f"class {own}({parents}):", documentation(node, 1), f"    _inner: source.{own}{given}", ""]
         for key, member in members(self.name).items():
-            lines += [self.member(key, member), ""]
+            is_inherited = member.owner != self.name and needs_proxy(member.owner)
+            if not is_inherited or key == "__init__":  # a constructor names the class that it makes
+                lines += [self.member(key, member), ""]
         return "\n".join(lines)
+
+    def parents(self, node: ast.ClassDef) -> list[str]:
+        """Return the bases of the proxy: the proxies of the original's bases, then ``Generic``."""
+        parents, generic = [], []
+        for base in node.bases:
+            names = [definition(self.name[0], used.id) for used in ast.walk(base) if isinstance(used, ast.Name)]
+            scope = Member(Attribute("", base), self.name, {})
+            if names[0] == ("typing", "Generic"):
+                self.module.runtime.add(names[0])
+                generic.append(self.translate(scope, base))
+            elif needs_proxy(names[0]):
+                self.module.parents.update(filter(needs_proxy, names))
+                parents.append(self.translate(scope, base))
+        return [*(parents or ["BlockingProxy"]), *generic]
 
     def member(self, key: str, member: Member) -> str:
         """Return one method or property."""
@@ -276,7 +293,7 @@ class ClassWriter:
             self.module.runtime.add(("typing", "overload"))
             parameters, _ = self.signature(Member(node, member.owner, member.types))
             # False alone is a case of bool, and of float, with a result of its own.
-            ignored = "  # type: ignore[overload-overlap]" if "Literal[False" in parameters else ""
+            ignored = "  # type: ignore[overload-overlap, unused-ignore]" if "Literal[False" in parameters else ""
             returns = self.translate(member, node.returns)
             text += f"    @overload\n    def {key}({parameters}) -> {returns}: ...{ignored}\n\n"
         return text
@@ -342,6 +359,8 @@ class ClassWriter:
     def constructor(self, member: Member) -> str:
         """Return the constructor, if users have what it takes: a client first of all."""
         assert isinstance(member.node, Function)
+        if not is_offered(self.name):
+            return ""
         if self.name[1] != "Client" and ast.unparse(member.node.args.args[1].annotation or member.node) != "Client":
             return ""
         for argument in [*member.node.args.args[1:], *member.node.args.kwonlyargs]:
@@ -371,6 +390,7 @@ class ModuleWriter:
         self.runtime: set[Name] = set()
         self.packages: set[str] = set()
         self.proxies: set[Name] = set()
+        self.parents: set[Name] = set()
 
     def add_proxy(self, name: Name) -> None:
         """Note that another proxy is used."""
@@ -385,11 +405,10 @@ class ModuleWriter:
         runtime = [f"from {module} import {name}" for module, name in sorted(self.runtime)]
         types = [f"import {package}" for package in sorted(self.packages)]
         types += [f"from {module} import {name}" for module, name in sorted(self.types - self.runtime)]
-        types += [
-            f"from recipes.sync.{module.rpartition('.')[2]} import {name}"
-            for module, name in sorted(self.proxies)
-            if module != self.name
-        ]
+        for module, name in sorted(self.proxies):
+            if module != self.name:
+                imports = runtime if (module, name) in self.parents else types
+                imports.append(f"from recipes.sync.{module.rpartition('.')[2]} import {name}")
         types = [line for line in types if "builtins" not in line]
         return "\n".join(
             [

@@ -138,10 +138,9 @@ class Member:
 def members(name: Name) -> dict[str, Member]:
     """Return what a class has to offer."""
     found: dict[str, Member] = {}
-    for ancestor, given in bases(name):
+    for ancestor, types in bases(name):
         node = class_of(ancestor)
         assert node is not None
-        types = {**given, "Self": own_type(name)}
         overloads: dict[str, list[Function]] = {}
         for statement in node.body:
             if isinstance(statement, Function):
@@ -154,13 +153,6 @@ def members(name: Name) -> dict[str, Member]:
                     for attribute in attributes(ancestor[0], statement):
                         found.setdefault(attribute.name, Member(attribute, ancestor, types))
     return {key: member for key, member in found.items() if is_public(key) and key not in HIDDEN}
-
-
-def own_type(name: Name) -> ast.expr:
-    """Return what ``Self`` means in a class: its name, with its type variables."""
-    node = class_of(name)
-    variables = type_variables(node) if node is not None else []
-    return ast.parse(f"{name[1]}[{', '.join(variables)}]" if variables else name[1], mode="eval").body
 
 
 def is_public(name: str) -> bool:

@@ -87,3 +87,10 @@ def test_the_faces_are_up_to_date(tmp_path: Path) -> None:
 
 def test_events_are_of_the_bridge() -> None:
     assert not Event(asyncio.Event()).is_set()
+
+
+@pytest.mark.parametrize("name", PROXIES)
+def test_proxies_inherit_as_their_originals_do(name: str) -> None:
+    original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
+    inherited = [kind.__name__ for kind in proxy.__mro__ if kind is not BlockingProxy]
+    assert inherited == [kind.__name__ for kind in original.__mro__]
