@@ -1,23 +1,29 @@
-"""A real browser without a window: Debian's Chromium, driven through chromedriver."""
+"""A real browser without a window: Debian's Chromium, driven through chromedriver.
+
+No wait here is met by what was there before: a step to another page waits for that page itself, and words that are
+expected to come are first checked to be missing.
+"""
 
 from __future__ import annotations
 
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException
+from selenium.common.exceptions import StaleElementReferenceException, TimeoutException, WebDriverException
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.ui import WebDriverWait
 
 SECONDS_MAX = 30
+LATENCY_MS = 300
 
 PHONE, DESKTOP = 390, 1280
 
@@ -32,6 +38,10 @@ FLAGS = (
     "--hide-scrollbars",
 )
 """Without a window, and without a word to anybody but the console."""
+
+MARK_PAGE = "document.getElementById('main').dataset.left = ''"
+IS_NEW_PAGE = "return document.readyState === 'complete' && !!document.querySelector('main:not([data-left])')"
+"""The mark goes with its page, whether the next one is loaded or put in place by the scripts."""
 
 
 class Browser:
@@ -54,6 +64,15 @@ class Browser:
         size = {"width": width, "height": 844, "deviceScaleFactor": 1, "mobile": width < 600}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
 
+    @contextmanager
+    def far_away(self) -> Iterator[None]:
+        """Let each answer come late, as on a slow network."""
+        self.driver.set_network_conditions(latency=LATENCY_MS, throughput=-1)
+        try:
+            yield
+        finally:
+            self.driver.delete_network_conditions()
+
     @property
     def width(self) -> int:
         """How wide the page is, with what sticks out of the window."""
@@ -63,17 +82,73 @@ class Browser:
     @property
     def text(self) -> str:
         """What the page says."""
-        return self.driver.find_element(By.TAG_NAME, "main").text
+        text: str = self.driver.execute_script("return document.getElementById('main').innerText")
+        return text
+
+    @property
+    def focused(self) -> str:
+        """The text of the link or button that has the keyboard; of another element its tag, as ``<main>``."""
+        focused: str = self.driver.execute_script(
+            "const at = document.activeElement; return at.matches('a, button') ? at.innerText : `<${at.localName}>`"
+        )
+        return focused
 
     def see(self, *texts: str) -> None:
-        """Wait until the page says all of these."""
-        WebDriverWait(self.driver, SECONDS_MAX, 0.05, [StaleElementReferenceException]).until(
-            lambda _: all(text in self.text for text in texts), f"not all of {texts}"
-        )
+        """Wait until the page says all of these. That does not tell that a step is done: see :meth:`comes`."""
+        self._until(lambda: all(text in self.text for text in texts), f"not all of {texts}")
 
-    def click(self, text: str) -> None:
-        """Click on the link or button with this text."""
-        self.find(f"//main//*[self::a or self::button][normalize-space()='{text}']").click()
+    @contextmanager
+    def comes(self, *texts: str) -> Iterator[None]:
+        """Expect that the page says none of these before the body, and all of them some time after it."""
+        before = self.text
+        assert not any(text in before for text in texts), f"some of {texts} are there already:\n{before}"
+        yield
+        self.see(*texts)
+
+    @contextmanager
+    def goes(self, text: str) -> Iterator[None]:
+        """Expect that the page says this before the body, and no more some time after it."""
+        self.see(text)
+        yield
+        self._until(lambda: text not in self.text, f"{text!r} stays")
+
+    @contextmanager
+    def next_page(self) -> Iterator[None]:
+        """Wait until the page that the body leads to is there, and its scripts have run."""
+        self.driver.execute_script(MARK_PAGE)
+        yield
+        # While one document takes the place of another, scripts fail in several ways.
+        self._until(lambda: self.driver.execute_script(IS_NEW_PAGE), "no new page", WebDriverException)
+
+    def click(self, text: str, *, within: str = "main") -> None:
+        """Click on the link or button with this text, and wait for the page that follows."""
+
+        def clicked() -> bool:
+            self.find(f"//{within}//*[self::a or self::button][normalize-space()='{text}']").click()
+            return True
+
+        with self.next_page():
+            self._until(clicked, f"{text!r} cannot be clicked", StaleElementReferenceException)
+
+    def focus(self, text: str, *, within: str = "main") -> None:
+        """Give the keyboard to the link or button whose text begins so."""
+        path = f"//{within}//*[self::a or self::button][starts-with(normalize-space(), '{text}')]"
+        self.driver.execute_script("document.evaluate(arguments[0], document).iterateNext().focus()", path)
+
+    def press(self, key: str) -> None:
+        """Press a key, wherever the keyboard is."""
+        webdriver.ActionChains(self.driver).send_keys(key).perform()
+
+    def enter(self) -> None:
+        """Press Enter, and wait for the page that follows."""
+        with self.next_page():
+            self.press(Keys.ENTER)
+
+    def _until(self, is_met: Callable[[], bool], problem: str, *passing: type[Exception]) -> None:
+        try:
+            WebDriverWait(self.driver, SECONDS_MAX, 0.05, passing).until(lambda _: is_met())
+        except TimeoutException:
+            raise AssertionError(f"{problem} at {self.driver.current_url}:\n{self.text}") from None
 
     def find(self, path: str) -> WebElement:
         """Return the first element that an XPath names."""

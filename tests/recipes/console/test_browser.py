@@ -61,20 +61,20 @@ def store(endpoint: str) -> Iterator[Client]:
 def test_pages_stay_current_and_changes_are_made(browser: Browser, url: str, store: Client, namespace: str) -> None:
     store.put(f"{namespace}app", '{"size": 4}')
     browser.open(url)
-    browser.see("All is well", "leader")
-    browser.find("//nav//a[text()='Keys']").click()
+    browser.see("Members", "leader")
+    browser.click("Keys", within="nav")
     browser.see("Choose a key")
     browser.open(f"{url}/keys?below={namespace}")
     browser.click("app")
     browser.see("JSON", '"size": 4')
-    store.put(f"{namespace}app", '{"size": 5}')  # by somebody else, while the page is open
-    browser.see('"size": 5')
-    store.put(f"{namespace}other", "x")
-    browser.see("other")
+    with browser.comes('"size": 5'):
+        store.put(f"{namespace}app", '{"size": 5}')  # by somebody else, while the page is open
+    with browser.comes("second key"):
+        store.put(f"{namespace}second key", "x")
     browser.click("Edit")
     browser.type("value", '{"size": 6}')
-    store.put(f"{namespace}app", '{"size": 7}')
-    browser.see("Somebody changed this key since you began")
+    with browser.comes("Somebody changed this key since you began"):
+        store.put(f"{namespace}app", '{"size": 7}')
     browser.click("See what changes")
     browser.see("Somebody changed this key while you were editing", '"size": 7', '"size": 6')
     browser.click("Write mine over it")
@@ -161,26 +161,27 @@ def test_pages_show_what_programs_do_while_it_happens(
     with Client(node.endpoint, namespace=namespace, timeout=30) as kv:
         browser.open(f"{url}/services?in={namespace}")
         browser.see("No service is registered here")
-        with Registry(kv).register("payments", "10.0.0.5:80", ttl=600) as registration:
-            browser.see("payments", "all up")
-            registration.update(status="draining")
-            browser.see("none up")
+        with ExitStack() as stack:
+            with browser.comes("invoices", "all up"):
+                registration = stack.enter_context(Registry(kv).register("invoices", "10.0.0.5:80", ttl=600))
+            with browser.comes("none up"):
+                registration.update(status="draining")
             browser.open(f"{url}/locks?in={namespace}")
-            browser.see("Nobody holds a lock")
-            with Lock(kv, "jobs/nightly", owner="ann", ttl=600):
-                browser.see("jobs/nightly", "ann")
-            browser.see("Nobody holds a lock")
+            with browser.comes("jobs/weekly", "annika"):
+                stack.enter_context(Lock(kv, "jobs/weekly", owner="annika", ttl=600))
+            with browser.comes("Nobody holds a lock"):
+                stack.close()
         browser.open(f"{url}/queues?in={namespace}")
-        Queue(kv, "mail").put("to ada")
-        browser.see("mail")
+        with browser.comes("postcards"):
+            Queue(kv, "postcards").put("to ada")
         browser.open(f"{url}/topics?in={namespace}")
-        Topic(kv, "orders").publish("order 1")
-        browser.see("1 topic with 1 message")
+        with browser.comes("1 topic with 1 message"):
+            Topic(kv, "orders").publish("order 1")
         store = ConfigStore(kv, "config/app")
         store.publish('{"size": 1}')
         browser.open(f"{url}/configurations?in={namespace}&key=config/app")
-        store.publish('{"size": 2}', why="more load")
-        browser.see('"size": 2', "more load")
+        with browser.comes('"size": 2', "more load"):
+            store.publish('{"size": 2}', why="more load")
     assert browser.complaints() == []
 
 
@@ -192,8 +193,8 @@ def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: Em
         for number in range(7):
             browser.driver.switch_to.new_window("tab")
             browser.open(f"{url}/keys?key={namespace}k")
-            kv.put(f"{namespace}k", f"value {number}")
-            browser.see(f"value {number}")
+            with browser.comes(f"value {number}"):
+                kv.put(f"{namespace}k", f"value {number}")
         for handle in browser.driver.window_handles:
             if handle != first:
                 browser.driver.switch_to.window(handle)
@@ -204,28 +205,47 @@ def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: Em
 def test_the_keyboard_goes_on_where_it_was(browser: Browser, url: str, store: Client, namespace: str) -> None:
     store.put(f"{namespace}folder/key", "old")
     browser.open(f"{url}/keys?below={namespace}")
-    browser.find("//main//a[starts-with(normalize-space(), 'folder/')]").send_keys(Keys.ENTER)
-    browser.see("New key here", "key")
-    browser.driver.switch_to.active_element.send_keys(Keys.TAB)
-    browser.driver.switch_to.active_element.send_keys(Keys.ENTER)
-    browser.see("old")
-    browser.find("//main//a[text()='Edit']").send_keys(Keys.ENTER)
-    browser.see("Nothing is written before")
-    browser.type("value", "new")
-    browser.driver.switch_to.active_element.send_keys(Keys.TAB)
-    browser.driver.switch_to.active_element.send_keys(Keys.ENTER)
+    with browser.far_away():
+        browser.focus("folder/")
+        browser.enter()
+        browser.press(Keys.TAB)
+        assert browser.focused == "key"
+        browser.enter()
+        assert browser.focused == "key"
+        browser.focus("Edit")
+        browser.enter()
+        assert browser.focused == "<textarea>"
+        browser.type("value", "new")
+        browser.press(Keys.TAB)
+        browser.enter()
     browser.see("This will change")
-    assert browser.driver.switch_to.active_element.tag_name == "main"
+    assert browser.focused == "<main>"
+
+
+def test_the_keyboard_stays_when_a_page_changes_around_it(
+    browser: Browser, url: str, store: Client, namespace: str
+) -> None:
+    store.put(f"{namespace}first key", "")
+    store.put(f"{namespace}second key", "something")
+    browser.open(f"{url}/keys?key={namespace}second%20key")
+    browser.focus("second key")
+    with browser.goes("first key"):
+        store.delete(f"{namespace}first key")
+    assert browser.focused == "second key"
+    browser.focus("Edit")
+    with browser.comes("No value"):
+        store.put(f"{namespace}second key", "")
+    assert browser.focused == "Edit"
 
 
 def test_the_menu_works_by_keyboard_on_a_phone(browser: Browser, url: str, namespace: str) -> None:
     browser.open(f"{url}/services?in={namespace}", width=PHONE)
-    menu = browser.find("//button[text()='Menu']")
-    link = browser.find("//nav//a[text()='Locks']")
-    assert not link.is_displayed()
-    menu.send_keys(Keys.ENTER)
-    assert link.is_displayed()
-    link.send_keys(Keys.ENTER)
+    assert not browser.find("//nav").is_displayed()
+    browser.focus("Menu", within="header")
+    browser.press(Keys.ENTER)
+    assert browser.find("//nav").is_displayed()
+    browser.focus("Locks", within="nav")
+    browser.enter()
     browser.see("Nobody holds a lock")
-    assert not link.is_displayed()
-    assert browser.driver.switch_to.active_element.tag_name == "main"
+    assert not browser.find("//nav").is_displayed()
+    assert browser.focused == "<main>"
