@@ -1,7 +1,7 @@
 // What pages do beyond showing: they stay current, links change only what differs, times count down.
 // Every page works without this file too.
 
-import { morph, morphChildren } from "./morph.js";
+import { morph, morphRegion } from "./morph.js";
 
 const main = () => document.getElementById("main");
 const parse = (html) => new DOMParser().parseFromString(html, "text/html");
@@ -36,7 +36,7 @@ function take(change) {
     const region = document.getElementById(name);
     const fresh = document.createElement("div");
     fresh.innerHTML = html;
-    if (region) morphChildren(region, fresh);
+    if (region) morphRegion(region, fresh);
     main().dataset.digest = "old"; // that of the page as it was loaded says nothing any more
   }
   if (change.connected === false) warn("The console does not answer. This page shows what was there before.");
@@ -53,9 +53,13 @@ function warn(text) {
 
 // Links: the new page takes the place of the old one, and what both have stays
 
+let loading;
+
 async function visit(address, { push = true, top = 0 } = {}) {
+  loading?.abort(); // the late answer to an earlier link must not replace this page
+  const { signal } = (loading = new AbortController());
   try {
-    const answer = await fetch(address);
+    const answer = await fetch(address, { signal });
     if (!answer.headers.get("Content-Type")?.startsWith("text/html")) throw new TypeError("no page");
     const fresh = parse(await answer.text());
     const held = document.activeElement;
@@ -76,7 +80,7 @@ async function visit(address, { push = true, top = 0 } = {}) {
     showChosen();
     if (!stays) (main().querySelector("[autofocus]") ?? main()).focus({ preventScroll: true });
   } catch {
-    location.assign(address); // the browser knows best how to say what is wrong
+    if (!signal.aborted) location.assign(address); // the browser knows best how to say what is wrong
   }
 }
 

@@ -7,6 +7,28 @@ const alike = (a, b) => a.nodeType === b.nodeType && a.nodeName === b.nodeName &
 
 const KEPT = new Set(["open", "data-began"]); // these belong to whoever looks, and to the scripts
 
+// What a link, button or field is for: its row, and its words without their numbers.
+const purpose = (element) =>
+  JSON.stringify([
+    element.nodeName,
+    element.closest("[data-key]")?.dataset.key,
+    element.getAttribute("name"),
+    element.getAttribute("value"),
+    element.matches("a, button, summary") && element.textContent.replace(/[\d,]/g, ""),
+  ]);
+
+// Like morphChildren, and the keyboard stays with what it was at, also if that is moved or made anew. If that is gone,
+// the keyboard goes to the region: Enter must not press another button that took its place.
+export function morphRegion(region, fresh) {
+  const held = document.activeElement;
+  const wanted = region !== held && region.contains(held) && purpose(held);
+  morphChildren(region, fresh);
+  if (!wanted) return;
+  const heir = [held, ...region.querySelectorAll(held.localName)].find((one) => one.isConnected && purpose(one) === wanted);
+  if (!heir) region.tabIndex = -1;
+  (heir ?? region).focus({ preventScroll: true });
+}
+
 export function morph(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== fresh.data) old.data = fresh.data;
@@ -23,9 +45,14 @@ export function morph(old, fresh) {
   morphChildren(old, fresh);
 }
 
-export function morphChildren(old, fresh) {
+function morphChildren(old, fresh) {
+  // What is gone goes first. Otherwise all behind it would be moved, and what is moved loses focus and selection.
+  const staying = new Set([...fresh.childNodes].map(name));
   const named = new Map();
-  for (const child of old.childNodes) if (name(child)) named.set(name(child), child);
+  for (const child of [...old.childNodes].filter(name)) {
+    if (staying.has(name(child))) named.set(name(child), child);
+    else child.remove();
+  }
   let place = old.firstChild;
   for (const wanted of [...fresh.childNodes]) {
     let found = name(wanted) ? named.get(name(wanted)) : place;
