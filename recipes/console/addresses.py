@@ -5,6 +5,7 @@ Keys may hold any bytes, so they are read as they were written, whether they are
 
 from __future__ import annotations
 
+import re
 from base64 import urlsafe_b64decode
 from collections.abc import Mapping
 from urllib.parse import parse_qsl, quote_from_bytes
@@ -37,6 +38,15 @@ def address(path: str, arguments: Mapping[str, Argument]) -> str:
     """
     parts = [f"{name}={quote_from_bytes(_raw(value), safe='/:,@')}" for name, value in arguments.items() if value]
     return path + ("?" + "&".join(parts) if parts else "")
+
+
+def base_path(header: str) -> str | None:
+    """Return the path below which a proxy says that it shows the console; None if the header holds no plain path.
+
+    >>> base_path("/console/"), base_path(""), base_path("//example.org"), base_path("/a/..")
+    ('/console', '', None, None)
+    """
+    return header.removesuffix("/") if re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", header, re.ASCII) else None
 
 
 def _raw(value: Argument) -> bytes:

@@ -23,7 +23,7 @@ from kvserver.errors import Code
 from recipes._base.remedies import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
 from recipes.client.maintenance import read_snapshot
 from recipes.client.types import Json
-from recipes.console.addresses import Query, RequestError
+from recipes.console.addresses import Query, RequestError, base_path
 from recipes.console.live import follow
 from recipes.console.options import Options, host_name
 from recipes.console.rendering import TOKEN, render
@@ -58,6 +58,9 @@ HEADERS = {
     "Cache-Control": "no-store",
 }
 
+PREFIX_HEADER = "X-Forwarded-Prefix"
+"""What a proxy took off the beginning of the path. Every address that goes to the browser begins with it."""
+
 HEARTBEAT_SECONDS = 15.0
 """An idle stream of events says so often that it lives."""
 
@@ -88,7 +91,11 @@ class Handler(RequestHandler):
         """Refuse a form that is not from a page of ours, by its token and by what the browser says of its origin."""
         origin = self.request.headers.get("Origin")
         if origin is not None and urlsplit(origin).netloc != self.request.host:
-            raise HTTPError(403, "the form came from %s", origin)
+            raise RequestError(
+                f"This form came from {origin}, and the console is at {self.request.host}. Nothing was changed. "
+                "A proxy has to pass on the header Host as the browser sent it.",
+                403,
+            )
         super().check_xsrf_cookie()
 
     def prepare(self) -> None:
@@ -96,6 +103,19 @@ class Handler(RequestHandler):
         if not self.rules.knows_host(host):
             name = host_name(host) or "(no name)"
             raise RequestError(f"This console does not know itself as {name}. Start it with --allow-host {name}.", 421)
+        prefix = self.request.headers.get(PREFIX_HEADER, "")
+        if base_path(prefix) is None:
+            raise RequestError(f"The proxy says {PREFIX_HEADER}: {prefix}. Let it give a path such as /console.")
+
+    @property
+    def base(self) -> str:
+        """The path below which the browser finds the console; "" without a proxy."""
+        return base_path(self.request.headers.get(PREFIX_HEADER, "")) or ""
+
+    def own_address(self, text: str) -> str:
+        """Return an address of ours; the first page's for anything that leads elsewhere."""
+        first = f"{self.base}/"
+        return text if text.startswith(first) and not text.startswith(("//", "/\\")) and text.isprintable() else first
 
     # who asks
 
@@ -112,12 +132,14 @@ class Handler(RequestHandler):
     def visit(self, form: Query | None = None) -> Visit:
         """Return the request as pages see it."""
         visitor = self.visitor
-        return Visit(self.request.path, Query(self.request.query), visitor, visitor.monitor, form)
+        return Visit(self.request.path, Query(self.request.query), visitor, visitor.monitor, form, base=self.base)
 
     def keep_cookie(self, name: str, value: str, *, seconds: int | None = None) -> None:
-        """Give the browser a cookie that no script can read."""
-        secure = self.request.protocol == "https"
-        self.set_cookie(name, value, httponly=True, samesite="Lax", secure=secure, max_age=seconds)
+        """Give the browser a cookie that no script can read, and that other applications behind a proxy do not get."""
+        secure = "https" in (self.request.protocol, self.request.headers.get("X-Forwarded-Proto"))
+        self.set_cookie(
+            name, value, path=f"{self.base}/", httponly=True, samesite="Lax", secure=secure, max_age=seconds
+        )
 
     # answers
 
@@ -128,7 +150,7 @@ class Handler(RequestHandler):
         notice_cookie = f"{self.settings['cookie_prefix']}-notice"
         notice = self.get_signed_cookie(notice_cookie)
         if notice is not None:
-            self.clear_cookie(notice_cookie)
+            self.clear_cookie(notice_cookie, path=f"{self.base}/")
         html = render(page, visit, notice=(notice or b"").decode()).html
         self.finish(html.replace(TOKEN, self.xsrf_token.decode()))
 
@@ -146,7 +168,8 @@ class Handler(RequestHandler):
         info = details.get("exc_info")
         error = info[1] if isinstance(info, tuple) else None
         if isinstance(error, ClientError) and error.message in SIGN_IN_TEXTS:
-            page = sign_in_page(self.request.uri or "/", form=self._form(), again=bool(self.visitor.user))
+            address = self.own_address(self.base + (self.request.uri or "/"))
+            page = sign_in_page(address, form=self._form(), again=bool(self.visitor.user))
         else:
             page = _page_of(error, status_code)
         self.show(page, self.visit())
@@ -199,6 +222,9 @@ class MissingHandler(Handler):
 
     def prepare(self) -> None:
         super().prepare()
+        if self.base and self.request.path.startswith(f"{self.base}/"):
+            advice = "In nginx, end the address of proxy_pass with a slash."
+            raise RequestError(f"The proxy has to take {self.base} off the path. {advice}", 404)
         raise HTTPError(404)
 
 
@@ -242,11 +268,11 @@ class SignInHandler(Handler):
     """Signing in as a user of the cluster."""
 
     async def get(self) -> None:
-        self.show(sign_in_page(Query(self.request.query).text("next") or "/"), self.visit())
+        self.show(sign_in_page(self.own_address(Query(self.request.query).text("next"))), self.visit())
 
     async def post(self) -> None:
         form = self._form()
-        user, address = form.text("user"), _own_address(form.text("next"))
+        user, address = form.text("user"), self.own_address(form.text("next"))
         kept = Query(form.text("form"))
         try:
             session = await self.visitors.sign_in(user, form.text("password"))
@@ -264,7 +290,7 @@ class SignInHandler(Handler):
         if kept.names():
             page = Page("resume.html", "Signed in", {"address": address, "fields": kept.items()})
             visitor = self.visitors.find(session)
-            self.show(page, Visit("/sign-in", Query(""), visitor, visitor.monitor))
+            self.show(page, Visit("/sign-in", Query(""), visitor, visitor.monitor, base=self.base))
         else:
             self.redirect(address, status=303)
 
@@ -274,8 +300,8 @@ class SignOutHandler(Handler):
 
     async def post(self) -> None:
         await self.visitors.sign_out(self.get_cookie(self.session_cookie))
-        self.clear_cookie(self.session_cookie)
-        self.redirect("/", status=303)
+        self.clear_cookie(self.session_cookie, path=f"{self.base}/")
+        self.redirect(f"{self.base}/", status=303)
 
 
 class EventsHandler(Handler):
@@ -302,12 +328,12 @@ class EventsHandler(Handler):
             task.cancel()
 
     async def _follow(self, digest: str, address: str) -> None:
-        split = urlsplit(address)
+        split = urlsplit(address.removeprefix(self.base))
         route = self._routes.get(split.path)
         if route is None:
             return
         visitor = self.visitor
-        visit = Visit(split.path, Query(split.query), visitor, visitor.monitor)
+        visit = Visit(split.path, Query(split.query), visitor, visitor.monitor, base=self.base)
         try:
             async with aclosing(follow(route.show, visit, digest)) as changes:
                 async for change in changes:
@@ -344,13 +370,8 @@ def sign_in_page(
         again: Whether the visitor had signed in before.
     """
     kept = "" if form is None else form.encode()
-    values = {"next": _own_address(address), "form": kept, "user": user, "problem": problem, "again": again}
+    values = {"next": address, "form": kept, "user": user, "problem": problem, "again": again}
     return Page("sign_in.html", "Sign in", values, status=401)
-
-
-def _own_address(text: str) -> str:
-    """Return an address of ours; the first page's for anything that leads elsewhere."""
-    return text if text.startswith("/") and not text.startswith(("//", "/\\")) and text.isprintable() else "/"
 
 
 def _page_of(error: BaseException | None, status: int) -> Page:

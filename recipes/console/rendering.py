@@ -98,7 +98,7 @@ def render(page: Page, visit: Visit, *, notice: str = "") -> Rendered:
         "link": visit.link,
         "hidden": partial(hidden, **{"in": visit.namespace}),
         "region": region,
-        "static": static_address,
+        "static": lambda name: visit.base + static_address(name),
         "notice": notice,
         "token": TOKEN,
         "digest": DIGEST,

@@ -75,9 +75,13 @@ class Visit:
         form: The fields of the form, for a change.
         visitor: Who asks.
         monitor: The state of the members.
+        base: The path below which a proxy shows the console, as ``/console``; "" without one.
     """
 
-    def __init__(self, path: str, query: Query, visitor: Visitor, monitor: Monitor, form: Query | None = None) -> None:
+    def __init__(
+        self, path: str, query: Query, visitor: Visitor, monitor: Monitor, form: Query | None = None, *, base: str = ""
+    ) -> None:
+        self.base = base
         self.path = path
         self.query = query
         self.form = form or Query("")
@@ -105,12 +109,12 @@ class Visit:
 
     def link(self, path: str, **arguments: Argument) -> str:
         """Return the address of a page in the same namespace."""
-        return address(path, {"in": self.namespace, **arguments})
+        return address(self.base + path, {"in": self.namespace, **arguments})
 
     @property
     def address(self) -> str:
         """The address of this page."""
-        return address(self.path, {name: self.query.text(name) for name in self.query.names()})
+        return address(self.base + self.path, {name: self.query.text(name) for name in self.query.names()})
 
 
 ShowPage: TypeAlias = Callable[[Visit], Awaitable[Page]]

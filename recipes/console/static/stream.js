@@ -33,7 +33,7 @@ export class Stream {
       look.isNew = false;
     }
     const query = new URLSearchParams([...views].map(([view, digest]) => ["view", `${digest}:${view}`]));
-    this.source = new EventSource(`/events?${query}`);
+    this.source = new EventSource(new URL(`../events?${query}`, import.meta.url));
     this.source.onopen = () => this.all({ connected: true });
     this.source.onerror = () => this.all({ connected: false });
     this.source.onmessage = ({ data }) => {
