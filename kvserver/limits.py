@@ -494,6 +494,30 @@ LEARNERS_MAX = 1
 LEARNER_READY_FRACTION = 0.9
 """How much of the leader's log a learner needs to be promoted: one that lags would slow down or stop the quorum."""
 
+HEALING_LOOK_SECONDS = 0.25
+"""How often the leader of a self-healing cluster looks at its members."""
+
+HEALING_LAPSE_SECONDS = 2.0
+"""A member counts as silent, or as lagging, after this long; after an election timeout if that is longer."""
+
+HEALING_NAMESAKE_SECONDS = 10.0
+"""How long a member must have been silent before an empty machine with its name or address is admitted."""
+
+HEALING_WELL_SECONDS = 10.0
+"""How long a spare must have kept up before it may vote: one that fails again and again is no replacement."""
+
+HEALING_WINDOW_SECONDS = 3600.0
+"""Within this time spares replace at most a minority of the voters: more points to the network, not to machines."""
+
+HEALING_LOSS_SECONDS = 10.0
+"""How long a member is without a leader before it says that the majority is lost."""
+
+HEALING_VOTERS_MAX = 9
+"""The most voters that a resize takes: every write waits for a majority of them."""
+
+HEALING_SPARES_MAX = 8
+"""Spares at a time: the leader sends every write to each."""
+
 USERS_WAIT_SECONDS = 3.0
 """How long a change of users waits for the members to agree on their version, which takes less than a second after a
 cluster was founded. Shorter than the 5 s that clients wait, so that they learn the reason."""

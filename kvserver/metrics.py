@@ -174,6 +174,12 @@ kvserver_loop_stall_seconds histogram Delays of the event loop beyond its schedu
 kvserver_gc_pause_seconds histogram Pauses of the cyclic garbage collector.
 kvserver_wal_batch_entries histogram Entries written with one fsync.
 kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
+kvserver_cluster_size gauge How many voters a self-healing cluster should have.
+kvserver_cluster_voters gauge How many voters it has.
+kvserver_cluster_spares gauge How many spares it has.
+kvserver_cluster_waiting gauge How many things it waits for; kvctl member list names them.
+kvserver_cluster_silent_seconds{member} gauge For how long the leader has missed a member.
+kvserver_cluster_decisions_total{decision} counter What this member decided as leader: admit, refuse, move, replace, promote, forget, resize, shrink.
 kvserver_backup_last_success_timestamp_seconds gauge When the last good backup was begun; 0 if there is none.
 kvserver_backup_size_bytes gauge Size of the last good backup.
 kvserver_backup_duration_seconds gauge How long the last good backup took.

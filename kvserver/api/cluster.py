@@ -1,4 +1,4 @@
-"""The Cluster service: who the members are, and changing them."""
+"""The Cluster service, and kvserver's own Healing: who the members are, and changing them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from kvserver.api.calls import Request, read_call, unchecked
 from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService, valid_urls
+from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
 from kvserver.proto.rpc_pb2 import (
     MemberAddRequest,
     MemberListRequest,
@@ -18,6 +19,7 @@ from kvserver.wire.handlers import RequestHead, Responder, UnaryHandler
 from kvserver.wire.server import UnaryMethod
 
 PREFIX = b"/etcdserverpb.Cluster/"
+HEALING_PREFIX = b"/kvserverpb.Healing/"
 
 
 def _check_urls(request: MemberAddRequest) -> None:
@@ -57,5 +59,11 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod]:
         ),
         PREFIX + b"MemberPromote": UnaryMethod(
             _change_call(node, "MemberPromote", MemberPromoteRequest.FromString, unchecked, node.member_promote)
+        ),
+        HEALING_PREFIX + b"Report": UnaryMethod(
+            read_call(node, "Report", ReportRequest.FromString, unchecked, node.healing_report)
+        ),
+        HEALING_PREFIX + b"Resize": UnaryMethod(
+            read_call(node, "Resize", ResizeRequest.FromString, unchecked, node.resize)
         ),
     }

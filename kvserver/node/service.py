@@ -24,7 +24,7 @@ from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.txn import Txn, has_put
-from kvserver.node.core import formats
+from kvserver.node.core import formats, leader_calls
 from kvserver.node.core.cluster_version import knows_users
 from kvserver.node.core.database import DatabaseStream
 from kvserver.node.core.engine import Engine
@@ -34,6 +34,7 @@ from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.leases import Leases
 from kvserver.node.request_times import RECENT_MAX, RequestTimes
 from kvserver.node.users import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
+from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
 from kvserver.proto.rpc_pb2 import (
     NOSPACE,
     AlarmMember,
@@ -130,7 +131,7 @@ class NodeService:
         cluster_id: the cluster's id, 64 bit.
         member_id: this member's id, 64 bit.
         name: this member's name.
-        is_learner: whether this member does not vote yet.
+        is_learner: whether this member does not vote yet, and serves next to nothing. A spare serves everything.
         is_restricted: whether not every call is served: this member is a learner, or authentication is enabled.
         users: who may do what.
         times: how long requests take.
@@ -418,7 +419,7 @@ class NodeService:
                 raftIndex=raft.commit_index,
                 raftTerm=raft.term,
                 raftAppliedIndex=self._machine.applied_index,
-                isLearner=self.is_learner,
+                isLearner=self._engine.is_learner,
                 errors=self._status_errors(),
             ).SerializeToString()
         )
@@ -571,6 +572,31 @@ class NodeService:
 
         self._engine.member_changes.request(change, changed, timeout_seconds)
 
+    def healing_report(self, request: ReportRequest, done: Done) -> None:
+        """Report who is silent and what the cluster waits for; nothing if it does not heal itself."""
+        if not self._machine.membership.settings:
+            done(b"")
+        elif self._engine.raft.leader_id:
+            self._engine.ask_leader(leader_calls.REPORT, b"", done)
+        else:
+            self._engine.answer(self.member_id, leader_calls.REPORT, b"", done)
+
+    def resize(self, request: ResizeRequest, done: Done) -> None:
+        """Change how many voters a self-healing cluster should have."""
+
+        def ready(error: KvError | None) -> None:
+            if error is None and not self._machine.membership.settings:
+                error = KvError(
+                    "kvserver: this cluster does not heal itself; run 'kvserver token create' on a member first",
+                    errors.Code.FAILED_PRECONDITION,
+                )
+            if error is None:
+                self._engine.ask_leader(leader_calls.RESIZE, request.SerializeToString(), done)
+            else:
+                done(error)
+
+        self._engine.read(ready)
+
     def move_leader(self, request: MoveLeaderRequest, done: Done) -> None:
         """Hand leadership over to another voting member, if this one leads."""
 
@@ -582,7 +608,7 @@ class NodeService:
 
     def _members_changed(self) -> None:
         member = self._machine.membership.get(self.member_id)
-        self.is_learner = member is not None and member.is_learner
+        self.is_learner = member is not None and member.is_learner and not self._machine.membership.settings
         self.is_restricted = self.is_learner or self.users.enabled
 
     def _cluster_header(self) -> ResponseHeader:

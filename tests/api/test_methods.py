@@ -5,7 +5,7 @@ from __future__ import annotations
 from google.protobuf.descriptor import MethodDescriptor
 
 from kvserver.api import build_methods
-from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
+from kvserver.proto import election_pb2, healing_pb2, health_pb2, lock_pb2, rpc_pb2
 from kvserver.wire.server import StreamMethod, UnaryMethod
 from tests.api.fakes import FakeNode, as_node
 
@@ -16,7 +16,7 @@ UNARY_AS_STREAM = {"v3lockpb.Lock", "v3electionpb.Election"}
 def protocol_methods() -> dict[bytes, MethodDescriptor]:
     return {
         f"/{service.full_name}/{method.name}".encode(): method
-        for module in (rpc_pb2, lock_pb2, election_pb2, health_pb2)
+        for module in (rpc_pb2, lock_pb2, election_pb2, healing_pb2, health_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
         for method in service.methods
     }

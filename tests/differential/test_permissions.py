@@ -335,7 +335,12 @@ def test_every_rpc_is_tried() -> None:
 
 def test_every_rpc_has_a_row() -> None:
     paths = {f"/{method.containing_service.full_name}/{method.name}".encode() for method in METHODS.values()}
-    assert POLICIES.keys() - paths == {b"/grpc.health.v1.Health/Check", b"/grpc.health.v1.Health/Watch"}
+    assert POLICIES.keys() - paths == {
+        b"/grpc.health.v1.Health/Check",
+        b"/grpc.health.v1.Health/Watch",
+        b"/kvserverpb.Healing/Report",
+        b"/kvserverpb.Healing/Resize",
+    }
     assert paths <= POLICIES.keys()
 
 

@@ -136,7 +136,7 @@ class Engine:
             raft,
             machine,
             settings,
-            propose=self._propose_conf_change,
+            propose=self.propose_conf_change,
             ask_leader=self.ask_leader,
             withdraw=self._leader_calls.withdraw,
             read=self.read,
@@ -238,7 +238,7 @@ class Engine:
         self._own[index] = (None, request, done, self._ticks)
         self.wake()
 
-    def _propose_conf_change(self, change: ConfChange, done: Done) -> None:
+    def propose_conf_change(self, change: ConfChange, done: Done) -> None:
         """Propose a membership change, as the leader; raises what :meth:`RawNode.propose_conf_change` raises."""
         self._own[self.raft.propose_conf_change(change)] = (None, None, done, self._ticks)
         self.wake()

@@ -24,6 +24,12 @@ MEMBER_CHANGE = 32
 """Change the membership: a ConfChange of one member, answered by a MemberListResponse without a header."""
 HASH = 33
 """Hash the state at a revision; see ``node.corruption``. Made to all members, not only to the leader."""
+ADMIT = 44
+"""Make a machine a spare: an ``Applicant`` of ``cluster.formation``, answered by nothing."""
+REPORT = 45
+"""Tell how a self-healing cluster is: nothing, answered by a ReportResponse."""
+RESIZE = 46
+"""Change how many voters it should have: a ResizeRequest, answered by a ReportResponse."""
 
 CallHandler = Callable[[bytes, Done], None]
 """Answers one kind of call: gets its payload, and the completion for the answer."""
