@@ -29,7 +29,7 @@ class Acquirable(BlockingProxy, Generic[H]):
         return cast("H | None", self._wrap(self._inner.held))
 
     @overload
-    def acquire(self, blocking: Literal[False, 0]) -> H | None: ...  # type: ignore[overload-overlap, unused-ignore]
+    def acquire(self, blocking: Literal[False, 0]) -> H | None: ...
 
     @overload
     def acquire(

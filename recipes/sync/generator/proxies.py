@@ -292,10 +292,8 @@ class ClassWriter:
             assert node.returns is not None
             self.module.runtime.add(("typing", "overload"))
             parameters, _ = self.signature(Member(node, member.owner, member.types))
-            # False alone is a case of bool, and of float, with a result of its own.
-            ignored = "  # type: ignore[overload-overlap, unused-ignore]" if "Literal[False" in parameters else ""
             returns = self.translate(member, node.returns)
-            text += f"    @overload\n    def {key}({parameters}) -> {returns}: ...{ignored}\n\n"
+            text += f"    @overload\n    def {key}({parameters}) -> {returns}: ...\n\n"
         return text
 
     def item(self, member: Member, returns: ast.expr) -> str:
