@@ -549,3 +549,12 @@ PASSWORDS_KNOWN_MAX = 1000
 
 SLOW_REQUEST_SECONDS = 0.3
 """A request that takes longer is logged: etcd's default."""
+
+SIGHTINGS_MAX = 240_000
+"""Seconds with writes whose revision a member remembers, in 5 MB; then the oldest quarter goes, and two days stay."""
+
+SIGHTING_SECONDS_MAX = 0.5
+"""A revision that the leader took longer to confirm is not noted with a time: it may no longer be the newest."""
+
+LOCATED_REVISIONS_MAX = 1000
+"""Revisions whose times one call may ask for."""

@@ -21,12 +21,14 @@ from kvserver import limits
 from kvserver.api import build_methods
 from kvserver.api.calls import VERSION
 from kvserver.api.signed_tokens import SignedTokens
+from kvserver.api.times import time_methods
 from kvserver.api.timing import CallTimes
 from kvserver.config import STREAMS_UNLIMITED, Config
 from kvserver.errors import MemberRemovedError, StartupError
 from kvserver.flags import address_of
 from kvserver.metrics import Metrics
 from kvserver.node.corruption import CorruptionChecks
+from kvserver.node.revision_times import RevisionTimes
 from kvserver.node.service import NodeService
 from kvserver.node.shell.crash_points import CrashPoints
 from kvserver.node.shell.monitor import Monitor, node_samples
@@ -78,6 +80,8 @@ class Server:
         self._checking: asyncio.Task[None] | None = None
         self._backing_up: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
+        self._sighting: asyncio.Task[None] | None = None
+        self._revision_times: RevisionTimes | None = None
         self._closed: asyncio.Future[None] | None = None
         self._service: NodeService | None = None
 
@@ -117,7 +121,11 @@ class Server:
                 signed_tokens=signed_tokens,
             )
             self._service = service
-            methods = build_methods(service)
+            self._revision_times = revision_times = RevisionTimes(
+                service, config.data_path / "member" / "times", assembly.data_dir.pairing.random_id
+            )
+            revision_times.load()
+            methods = build_methods(service) | time_methods(service, revision_times)
             metrics = Metrics()
             if config.metrics == "extensive":
                 times = CallTimes()
@@ -188,6 +196,7 @@ class Server:
                 )
                 metrics.add_source(backups.samples)
                 self._backing_up = asyncio.create_task(backups.run())
+            self._sighting = asyncio.create_task(revision_times.run())
             web.start()
         except BaseException:
             await self.stop()
@@ -230,8 +239,10 @@ class Server:
 
     async def stop(self) -> None:
         """Stop serving, end what runs, close the log; safe to call twice."""
-        tasks = [task for task in (self._checking, self._backing_up, self._watching) if task is not None]
-        self._checking = self._backing_up = self._watching = None
+        tasks = [
+            task for task in (self._checking, self._backing_up, self._sighting, self._watching) if task is not None
+        ]
+        self._checking = self._backing_up = self._sighting = self._watching = None
         web, self._web = self._web, None
         network, self._network = self._network, None
         runner, self._runner = self._runner, None
@@ -241,6 +252,8 @@ class Server:
             if assembly is not None:
                 stack.callback(assembly.data_dir.lock.release)
                 stack.callback(assembly.data_dir.wal.close)
+            if self._revision_times is not None:
+                stack.push_async_callback(self._revision_times.wait_saved)
             if runner is not None:
                 stack.push_async_callback(runner.stop)
             if network is not None:

@@ -176,6 +176,7 @@ POLICIES: dict[bytes, Policy] = {
     b"/etcdserverpb.Cluster/MemberPromote": Policy(_root, after_catching_up=True),
     b"/kvserverpb.Healing/Report": Policy(_user, reveals=_everything),
     b"/kvserverpb.Healing/Resize": Policy(_root, after_catching_up=True),
+    b"/kvserverpb.Times/Locate": Policy(_user, reveals=_everything),
     b"/etcdserverpb.Maintenance/Alarm": Policy(_alarm, reveals=_is_get),
     b"/etcdserverpb.Maintenance/Status": Policy(_user, reveals=_everything),
     b"/etcdserverpb.Maintenance/Defragment": Policy(_root),

@@ -253,12 +253,13 @@ class NodeService:
             KvError: as :meth:`range` answers.
         """
         if not request.serializable:
-            await outcome(self._confirm_read)
+            await outcome(self.confirm_read)
         cursor = self._machine.range_cursor(request, min(self.request_bytes_max, limits.ANSWER_PART_BYTES))
         while not cursor.done:
             yield await outcome(self._engine.add_job, cursor.chunk())
 
-    def _confirm_read(self, done: Done) -> None:
+    def confirm_read(self, done: Done) -> None:
+        """Complete when this member has every write that was acknowledged before the call."""
         self._engine.read(lambda error: done(b"" if error is None else error))
 
     def put(self, raw: bytes, request: PutRequest, done: Done) -> None:

@@ -17,7 +17,7 @@ from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2
+from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2, times_pb2
 from kvserver.wire.client import ClientStream, GrpcError
 from recipes._base.arguments import in_seconds
 from recipes.client.channel import Channel
@@ -386,6 +386,10 @@ class Rpc:
         self.lock = LockRpc(channel)
         self.election = ElectionRpc(channel)
         self.health = HealthRpc(channel)
+        self.locate = UnaryCall(
+            channel, b"/kvserverpb.Times/Locate", times_pb2.LocateRequest, times_pb2.LocateResponse, read_only=True
+        )
+        """When revisions were written; etcd answers UNIMPLEMENTED."""
         self.streams_ranges = True
         """Whether the servers are not known to lack :meth:`range_stream`."""
 

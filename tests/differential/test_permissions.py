@@ -340,6 +340,7 @@ def test_every_rpc_has_a_row() -> None:
         b"/grpc.health.v1.Health/Watch",
         b"/kvserverpb.Healing/Report",
         b"/kvserverpb.Healing/Resize",
+        b"/kvserverpb.Times/Locate",
     }
     assert paths <= POLICIES.keys()
 

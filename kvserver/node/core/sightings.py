@@ -1,0 +1,76 @@
+"""Which revision was the newest at which time. Pure; times arrive as arguments.
+
+Revisions never fall from one sighting to the next. Times do, where the clock was set back. Of a stretch without writes
+only the first sighting and the last are kept.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from itertools import pairwise
+
+from kvserver.proto.times_pb2 import Bracket, Sighting
+
+
+class Sightings:
+    """Revisions with the moments at which they were seen, oldest first.
+
+    Attributes:
+        unix_ms: the moment of each sighting.
+        revisions: its revision.
+    """
+
+    def __init__(self) -> None:
+        self.unix_ms = array("q")
+        self.revisions = array("q")
+        self._set_back: list[int] = []
+        """Places of the sightings whose time is before that of their predecessor."""
+
+    def __len__(self) -> int:
+        return len(self.revisions)
+
+    def add(self, unix_ms: int, revision: int) -> int:
+        """Note the newest revision; return the place of the sighting, before which nothing has changed."""
+        times, revisions = self.unix_ms, self.revisions
+        if revisions and revision < revisions[-1]:  # the store lost writes, and gives their revisions to others
+            kept = bisect_right(revisions, revision)
+            del times[kept:], revisions[kept:]
+            self._set_back = [place for place in self._set_back if place < kept]
+        if len(times) > 1 and revisions[-2] == revision and times[-2] <= times[-1] <= unix_ms:
+            times[-1] = unix_ms
+            return len(times) - 1
+        if times and unix_ms < times[-1]:
+            self._set_back.append(len(times))
+        times.append(unix_ms)
+        revisions.append(revision)
+        return len(times) - 1
+
+    def forget(self, count: int) -> None:
+        """Drop the oldest sightings."""
+        del self.unix_ms[:count], self.revisions[:count]
+        self._set_back = [place - count for place in self._set_back if place > count]
+
+    def around_moment(self, unix_ms: int, present: Sighting) -> list[Bracket]:
+        """Return the sightings before and after a moment, once for each time that the clock has passed it."""
+        places = []
+        for start, end in pairwise([0, *self._set_back, len(self)]):
+            place = bisect_right(self.unix_ms, unix_ms, start, end)
+            if start < place and (place < end or (end == len(self) and unix_ms <= present.unix_ms)):
+                places.append(place)
+        if not places and unix_ms <= present.unix_ms:
+            places.append(0)
+        return [self._before(place, present) for place in places]
+
+    def around_revision(self, revision: int, present: Sighting) -> Bracket:
+        """Return the sightings between which a revision was written."""
+        if revision > present.revision:
+            return Bracket()
+        return self._before(bisect_left(self.revisions, revision), present)
+
+    def _before(self, place: int, present: Sighting) -> Bracket:
+        later = self._at(place) if place < len(self) else present
+        return Bracket(earlier=self._at(place - 1) if place else None, later=later)
+
+    def _at(self, place: int) -> Sighting:
+        return Sighting(unix_ms=self.unix_ms[place], revision=self.revisions[place])
