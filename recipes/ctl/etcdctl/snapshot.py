@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from contextlib import closing
 from typing import BinaryIO
 
 from kvserver.errors import Code
@@ -15,13 +16,54 @@ from recipes.ctl.core.transport import CallError, Client
 
 
 def save(invocation: Invocation) -> None:
-    """Write the snapshot beside its final place, sync it, and rename it."""
+    """Save the snapshot of the only endpoint, or of the best of several."""
     if len(invocation.words) != 1:
         raise bad_args("snapshot save expects one argument <filename>")
     path = invocation.words[0]
     client = invocation.client()
-    if len(client.endpoints) != 1:
-        raise bad_args(f"snapshot must be requested to one selected node, not multiple [{' '.join(client.endpoints)}]")
+    if len(client.endpoints) == 1:
+        _save(invocation, client, path)
+        return
+    endpoint = _choose(invocation, client)
+    invocation.line(f"Taking the snapshot from {endpoint}")
+    with closing(client.only(endpoint)) as chosen:
+        _save(invocation, chosen, path)
+
+
+def _choose(invocation: Invocation, client: Client) -> str:
+    """Return the first endpoint that has all acknowledged writes; if none can show that, the one that is furthest.
+
+    Raises:
+        CommandError: none answers.
+    """
+    revisions: dict[str, int] = {}
+    patience = invocation.flags.seconds("dial-timeout")
+    for endpoint in client.endpoints:
+        with closing(client.only(endpoint)) as one:
+            try:
+                status = one.call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, patience)
+                if any(
+                    {f"memberID:{status.header.member_id}", "alarm:CORRUPT"} <= {*text.split()}
+                    for text in status.errors
+                ):
+                    raise CallError(Code.DATA_LOSS, "its data is damaged")
+                revisions[endpoint] = status.header.revision
+                if not status.leader:
+                    raise CallError(Code.UNAVAILABLE, "it has no leader")
+                one.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
+                return endpoint
+            except CallError as error:
+                if error.code == Code.PERMISSION_DENIED:  # every member would say so
+                    raise CommandError(EXIT_INTERRUPTED, str(error)) from None
+                invocation.complain(f"{endpoint} is unhealthy: {error.message}")
+    if not revisions:
+        raise CommandError(EXIT_INTERRUPTED, "none of the endpoints can give a snapshot")
+    invocation.complain("no endpoint is healthy: the snapshot may lack the last writes")
+    return max(revisions, key=revisions.__getitem__)
+
+
+def _save(invocation: Invocation, client: Client, path: str) -> None:
+    """Write the snapshot beside its final place, sync it, and rename it."""
     part = f"{path}.part"
     try:
         # Readable by its owner alone: it holds everything.
