@@ -36,6 +36,7 @@ subtrees:
       - file: how-to/secure-a-cluster
       - file: how-to/give-programs-users
       - file: how-to/back-up-and-restore
+      - file: how-to/undo-a-mistake
       - file: how-to/monitor-a-cluster
       - file: how-to/upgrade-a-cluster
       - file: how-to/change-the-members

@@ -28,16 +28,20 @@ PART_SECONDS = 10.0
 """How long a server may take for the next part of a stream."""
 
 
-async def list_range(rpc: Rpc, key: bytes, end: bytes) -> tuple[dict[bytes, kv_pb2.KeyValue], int]:
-    """Return all keys of [key, end) and the revision as of which they were read.
+async def list_range(
+    rpc: Rpc, key: bytes, end: bytes, *, revision: int = 0
+) -> tuple[dict[bytes, kv_pb2.KeyValue], int]:
+    """Return all keys of [key, end) and the revision as of which they were read: the newest, unless given.
 
     Raises:
+        CompactedError: the given revision is too old.
         ClientError: the servers refused, or cannot be reached.
     """
+    wanted = revision
     while True:
         found: dict[bytes, kv_pb2.KeyValue] = {}
         try:
-            revision, last = await _page(rpc, found, key, end, 0)
+            revision, last = await _page(rpc, found, key, end, wanted)
             while last is not None:
                 if rpc.streams_ranges:
                     last = await _stream(rpc, found, last, end, revision)
@@ -45,7 +49,8 @@ async def list_range(rpc: Rpc, key: bytes, end: bytes) -> tuple[dict[bytes, kv_p
                     _, last = await _page(rpc, found, last, end, revision)
             return found, revision
         except CompactedError:
-            continue  # between two parts: begin again
+            if wanted:  # otherwise it came between two parts: begin again
+                raise
 
 
 def _add(found: dict[bytes, kv_pb2.KeyValue], kvs: Iterable[kv_pb2.KeyValue]) -> None:

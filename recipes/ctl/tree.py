@@ -6,7 +6,7 @@ imports no command.
 
 from __future__ import annotations
 
-from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands
+from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands, undelete_command
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import DURATION, Flag
 
@@ -283,6 +283,19 @@ def _snapshot() -> Command:
                 "save <filename>",
                 "Stores an etcd node backend snapshot to a given file",
                 "recipes.ctl.etcdctl.snapshot:save",
+                long="Of several endpoints the first healthy one is taken; if none is, the one with the newest data.",
+            ),
+            Command(
+                "get <filename> <key> [range_end]",
+                "Gets the key or a range of keys from a snapshot, without a server",
+                "recipes.ctl.etcdctl.snapshot_files:get",
+                flags=[flag for flag in get_command().flags if flag.name not in ("consistency", "stream")],
+            ),
+            Command(
+                "diff <filename> [prefix]",
+                "Shows which keys were deleted, changed or added since a snapshot",
+                "recipes.ctl.recovery.snapshot_diff:run",
+                flags=(Flag("to", "", "Compare with this snapshot instead of the cluster"),),
             ),
             Command(
                 "status <filename>",
@@ -540,6 +553,7 @@ def build(program: str = "kvctl") -> Command:
             get_command(),
             put_command(),
             del_command(),
+            undelete_command(KEYS),
             Command(
                 "txn [options]",
                 "Txn processes all the requests in one transaction",

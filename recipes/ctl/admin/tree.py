@@ -68,6 +68,37 @@ def grant_recipe() -> Command:
     )
 
 
+_UNDELETE_LONG = """Shows what would come back, and asks. Without flags that is the last deletion below the
+prefix. Keys that were written since stay as they are, and nothing is deleted.
+
+$ kvctl undelete shop/
+$ kvctl undelete shop/ --before 14:05 --overwrite
+$ kvctl undelete shop/ --from backup.db"""
+
+
+def undelete_command(group: str) -> Command:
+    """Declare the command that stands among those for keys."""
+    return Command(
+        "undelete <prefix>",
+        "Brings back deleted or overwritten keys",
+        "recipes.ctl.recovery.undelete:run",
+        flags=(
+            Flag("last-change", False, "undo the last revision that deleted or overwrote keys"),
+            Flag("change", 0, "undo what this revision deleted or overwrote"),
+            Flag("rev", 0, "take the keys as they were at this revision"),
+            Flag("before", "", "take the keys as they were at this time (14:05), or so long ago (10m); not on etcd"),
+            Flag("from", "", "take the keys from this backup of kvserver or etcd"),
+            Flag("overwrite", False, "also set back keys that were written since"),
+            Flag("yes", False, "do not ask", short="y"),
+            Flag("dry-run", False, "show every key, and write nothing"),
+            Flag("list", False, "only list the last revisions that deleted or overwrote keys"),
+            Flag("limit", 20, "how many revisions --list shows"),
+        ),
+        long=_UNDELETE_LONG,
+        group=group,
+    )
+
+
 def recipe_commands() -> tuple[Command, ...]:
     """Declare them."""
     return (

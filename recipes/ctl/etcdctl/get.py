@@ -39,6 +39,12 @@ def run(invocation: Invocation) -> None:
             response = client.call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
     except CallError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
+    print_range(invocation, response)
+
+
+def print_range(invocation: Invocation, response: rpc_pb2.RangeResponse) -> None:
+    """Print an answer as the flags of ``get`` say."""
+    flags = invocation.flags
     printer = invocation.printer()
     if flags.on("count-only") and printer.name != "fields":
         raise bad_args("--count-only is only for `--write-out=fields`")
@@ -90,7 +96,7 @@ def range_request(args: Sequence[bytes], flags: FlagSet) -> rpc_pb2.RangeRequest
         raise bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one")
     if flags.on("keys-only") and flags.on("count-only"):
         raise bad_args("`--keys-only` and `--count-only` cannot be set at the same time, choose one")
-    serializable = not linearizable(flags)
+    serializable = flags.has("consistency") and not linearizable(flags)
     if len(args) > 1 and (prefix or from_key):
         raise bad_args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set")
     order = _ORDERS.get(flags.text("order").upper())

@@ -1,4 +1,4 @@
-"""``snapshot status``, ``restore`` and ``hashkv``: what ``etcdutl`` does with files, for those of kvserver and of etcd.
+"""``snapshot status``, ``restore`` and ``hashkv`` as in ``etcdutl``, and ``get``: for files of kvserver and of etcd.
 
 They need no server. This is the one module of kvctl that knows the server's files.
 """
@@ -15,12 +15,18 @@ from kvserver.errors import KvError, StartupError
 from kvserver.flags import parse_urls
 from kvserver.interop.contents import Contents
 from kvserver.mvcc import Store
+from kvserver.mvcc.requests import apply_range, check_range
+from kvserver.node.core.transport import whole
 from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, make_data_dir
+from kvserver.proto.kv_pb2 import KeyValue
+from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvserver.storage import OsFileSystem
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import FileHash, FileStatus
 from recipes.ctl.core.progress import ProgressLine
+from recipes.ctl.core.ranges import resolve
+from recipes.ctl.etcdctl.get import print_range, range_request
 
 T = TypeVar("T")
 
@@ -28,7 +34,7 @@ T = TypeVar("T")
 def status(invocation: Invocation) -> None:
     """Check a file, and print what it holds."""
     progress = ProgressLine(invocation, "checked")
-    found = _read(invocation, "status", lambda contents: contents.status(progress))
+    found = _read(invocation, _only_file(invocation, "status"), lambda contents: contents.status(progress))
     progress.end()
     invocation.printer().file_status(FileStatus(*found))
 
@@ -36,19 +42,58 @@ def status(invocation: Invocation) -> None:
 def hash_kv(invocation: Invocation) -> None:
     """Print the hash of a file's history, which servers with the same history have too."""
 
-    progress = ProgressLine(invocation, "read")
-
     def hashed(contents: Contents) -> FileHash:
-        store = Store.restore(counted(contents.store_chunks(), contents.database.used_bytes, progress))
-        progress.end()
-        value, compact_revision, revision = store.hash_kv(invocation.flags.number("rev"))
+        value, compact_revision, revision = _store_of(invocation, contents).hash_kv(invocation.flags.number("rev"))
         return FileHash(value, revision, compact_revision)
 
-    invocation.printer().file_hash(_read(invocation, "hashkv", hashed))
+    invocation.printer().file_hash(_read(invocation, _only_file(invocation, "hashkv"), hashed))
 
 
-def _read(invocation: Invocation, command: str, read: Callable[[Contents], T]) -> T:
-    path = _only_file(invocation, command)
+def get(invocation: Invocation) -> None:
+    """Print a key or a range of a file, as ``get`` prints those of a server."""
+    if len(invocation.words) not in (2, 3):
+        raise bad_args("snapshot get needs a file, a key, and an optional range_end")
+    request = range_request(invocation.args[1:], invocation.flags)
+    print_range(invocation, _range(invocation, invocation.words[0], request))
+
+
+def keys_in(invocation: Invocation, path: str, prefix: bytes, revision: int = 0) -> tuple[dict[bytes, KeyValue], int]:
+    """Return the keys below a prefix in a file, and the revision as of which: the file's last, unless given.
+
+    Raises:
+        CommandError: the file cannot be read, is damaged, or does not have that revision.
+    """
+    key, end = resolve(prefix, None, prefix=True, from_key=False)
+    response = _range(invocation, path, RangeRequest(key=key, range_end=end, revision=revision))
+    return {item.key: item for item in response.kvs}, revision or response.header.revision
+
+
+def _range(invocation: Invocation, path: str, request: RangeRequest) -> RangeResponse:
+    def header(revision: int) -> bytes:
+        return RangeResponse(header=ResponseHeader(revision=revision)).SerializeToString()
+
+    def read(contents: Contents) -> RangeResponse:
+        check_range(request)
+        first, last = max(1, contents.compact_revision), contents.revision
+        if request.revision and not first <= request.revision <= last:
+            raise CommandError(EXIT_ERROR, f"{path} has the revisions {first} to {last}, not {request.revision}")
+        store = _store_of(invocation, contents, thorough=not contents.database.has_digest)
+        if not contents.database.has_digest:
+            invocation.complain(f"{path} has no checksum: damage inside a value would not be noticed")
+        return RangeResponse.FromString(whole(apply_range(store, request, header)))
+
+    return _read(invocation, path, read)
+
+
+def _store_of(invocation: Invocation, contents: Contents, *, thorough: bool = False) -> Store:
+    progress = ProgressLine(invocation, "read")
+    try:
+        return Store.restore(counted(contents.store_chunks(thorough=thorough), contents.database.used_bytes, progress))
+    finally:
+        progress.end()
+
+
+def _read(invocation: Invocation, path: str, read: Callable[[Contents], T]) -> T:
     invocation.printer()
     try:
         os.stat(path)

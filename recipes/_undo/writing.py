@@ -1,0 +1,99 @@
+"""Writes old values back, in txns that hold only while each key is as it was when the plan was made."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from kvserver.errors import RequestTooLargeError, TooManyOperationsError
+from recipes._undo.plan import Reversal
+from recipes.client.client import Client
+from recipes.client.txn import Get, ModRevision, Put
+from recipes.errors import ClientError, LeaseNotFoundError
+
+TXN_KEYS_MAX = 128
+TXN_BYTES_MAX = 500_000
+"""Of one txn that brings keys back. It is halved where servers were told to take less."""
+
+
+class UndoWriter:
+    """Carries out a plan, and knows how far it came.
+
+    Args:
+        client: The client.
+        plan: What was shown and agreed to.
+
+    Attributes:
+        total: How many keys are to be written.
+        written: How many were.
+        missed: Keys that were left alone, as somebody wrote them or their lease ended after the plan was made.
+    """
+
+    def __init__(self, client: Client, plan: Sequence[Reversal]) -> None:
+        self._client = client
+        # Overwriting comes last: up to then an interrupted undo has not become the last change itself.
+        self._steps = sorted((step for step in plan if step.fate.is_written), key=lambda step: step.current is not None)
+        self.total = len(self._steps)
+        self.written = 0
+        self.missed: list[bytes] = []
+
+    async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Write everything.
+
+        Raises:
+            ClientError: a txn failed; those before it stay written.
+        """
+        for batch in _batches(self._steps):
+            await self._write(batch)
+            on_progress()
+
+    async def _write(self, steps: list[Reversal]) -> None:
+        while steps:
+            try:
+                result = await self._client.txn(
+                    when=[ModRevision(step.old.key) == _seen(step) for step in steps],
+                    then=[Put(step.old.key, step.old.value, lease=step.old.lease) for step in steps],
+                    otherwise=[Get(step.old.key, keys_only=True) for step in steps],
+                )
+            except ClientError as error:
+                await self._write_halves(steps, error)
+                return
+            if result:
+                self.written += len(steps)
+                return
+            unchanged = []
+            for place, step in enumerate(steps):
+                found = result.range(place).first
+                if (found.mod_revision if found else 0) == _seen(step):
+                    unchanged.append(step)
+                else:
+                    self.missed.append(step.old.key)
+            steps = unchanged
+
+    async def _write_halves(self, steps: list[Reversal], error: ClientError) -> None:
+        has_expired = isinstance(error, LeaseNotFoundError)
+        is_too_much = error.message in (TooManyOperationsError.message, RequestTooLargeError.message)
+        if len(steps) > 1 and (has_expired or is_too_much):
+            await self._write(steps[: len(steps) // 2])
+            await self._write(steps[len(steps) // 2 :])
+        elif has_expired:
+            self.missed.append(steps[0].old.key)
+        else:
+            raise error
+
+
+def _seen(step: Reversal) -> int:
+    return 0 if step.current is None else step.current.mod_revision
+
+
+def _batches(steps: Sequence[Reversal]) -> Iterator[list[Reversal]]:
+    batch: list[Reversal] = []
+    filled = 0
+    for step in steps:
+        size = 3 * len(step.old.key) + len(step.old.value)  # the key is in the compare and in both branches
+        if batch and (len(batch) == TXN_KEYS_MAX or filled + size > TXN_BYTES_MAX):
+            yield batch
+            batch, filled = [], 0
+        batch.append(step)
+        filled += size
+    if batch:
+        yield batch

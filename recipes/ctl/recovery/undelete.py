@@ -1,0 +1,268 @@
+"""``undelete``: find the keys as they were, show the difference, ask, and write them back."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+from kvserver.limits import LOCATED_REVISIONS_MAX
+from kvserver.proto.times_pb2 import Bracket
+from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_losses
+from recipes._undo.moments import local, locate, parse_moment, sighting_at, times_of
+from recipes._undo.plan import Fate, Reversal, make_plan, plan_for_loss
+from recipes._undo.writing import UndoWriter
+from recipes.client.client import Client
+from recipes.client.keys import resolve
+from recipes.client.listing import list_range
+from recipes.client.types import Json
+from recipes.ctl.core.application import connected, show
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.gotext import parse_duration
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.progress import ProgressLine
+from recipes.ctl.core.settings import credentials_of
+from recipes.ctl.recovery.keydiff import key_lines, key_name
+from recipes.errors import ClientError, CompactedError
+
+SHOWN = 20
+"""Keys of each fate that are shown before the question."""
+
+EXACT_SECONDS = 2
+"""Two times that differ by no more count as one: of two clocks, or of the sightings around a revision."""
+
+
+class UndoOffer(NamedTuple):
+    """A plan, where its keys come from in words, and the flags that lead to the same keys at any later time."""
+
+    plan: list[Reversal]
+    origin: str
+    flags: str
+
+
+def run(invocation: Invocation) -> None:
+    """Bring back keys below a prefix."""
+    flags = invocation.flags
+    _check_arguments(invocation)
+    if flags.on("list"):
+        records = connected(invocation, partial(_list_losses, invocation))
+        show(invocation, records, ("revision", "time", "deleted", "overwritten", "first_key"))
+        return
+    if invocation.printer().name != "simple":
+        raise invocation.printer().unsupported()
+    if credentials := credentials_of(invocation):  # asked once, for the connections before and after the question
+        flags.set("user", credentials.user)
+        flags.set("password", credentials.password)
+    offer = _from_file(invocation) if flags.text("from") else connected(invocation, partial(_from_history, invocation))
+    _print(invocation, offer)
+    count = sum(step.fate.is_written for step in offer.plan)
+    if not count:
+        invocation.line("Nothing to bring back.")
+    elif not flags.on("dry-run"):
+        if not flags.on("yes"):
+            _ask(invocation, count)
+        connected(invocation, partial(_write, invocation, offer))
+
+
+def _check_arguments(invocation: Invocation) -> None:
+    flags = invocation.flags
+    if len(invocation.words) != 1:
+        raise bad_args('undelete takes one prefix; "" stands for all keys')
+    chosen = [name for name in ("from", "rev", "change", "before") if name in flags.given]
+    for name in chosen:
+        if name in ("rev", "change") and flags.number(name) < 1:
+            raise bad_args(f"--{name} takes a revision, which is 1 or more")
+        if name in ("from", "before") and not flags.text(name):
+            raise bad_args(f"--{name} is empty")
+    if not 1 <= flags.number("limit") <= LOCATED_REVISIONS_MAX:
+        raise bad_args(f"--limit is from 1 to {LOCATED_REVISIONS_MAX}")
+    chosen += [name for name in ("last-change", "list") if flags.on(name)]
+    if len(chosen) > 1 and chosen != ["from", "rev"]:
+        raise bad_args(f"choose one of --{' and --'.join(chosen)}")
+
+
+# where the keys come from
+
+
+async def _from_history(invocation: Invocation, client: Client) -> UndoOffer:
+    flags = invocation.flags
+    newest = await newest_revision(client, invocation.args[0])
+    named = flags.number("rev") or flags.number("change")
+    if named > newest:
+        raise LookupError(f"revision {named} is in the future: the cluster is at {newest}")
+    try:
+        if flags.text("before"):
+            return await _from_revision(invocation, client, *await _revision_before(invocation, client))
+        if flags.number("rev"):
+            return await _from_revision(invocation, client, named, "")
+        return await _from_loss(invocation, client, newest)
+    except CompactedError as error:
+        where = f"before revision {error.compact_revision}" if error.compact_revision else "of that revision"
+        raise LookupError(f"the history {where} is compacted: take the keys from a backup, with --from FILE") from None
+
+
+def _from_file(invocation: Invocation) -> UndoOffer:
+    from recipes.ctl.etcdctl.snapshot_files import keys_in
+
+    flags = invocation.flags
+    path = flags.text("from")
+    old, revision = keys_in(invocation, path, invocation.args[0], flags.number("rev"))
+    if not old:
+        raise CommandError(EXIT_ERROR, f"{path} has no key that begins with {invocation.words[0]!r}")
+    plan = connected(invocation, lambda client: make_plan(client, old, overwrite=flags.on("overwrite")))
+    return UndoOffer(plan, f"As in {path}, at revision {revision}", f"--from {shlex.quote(path)} --rev {revision}")
+
+
+async def _from_revision(invocation: Invocation, client: Client, revision: int, remark: str) -> UndoOffer:
+    old, _ = await list_range(client.rpc, *resolve(b"", invocation.args[0], prefix=True), revision=revision)
+    if not old:
+        raise LookupError(f"revision {revision} has no key that begins with {invocation.words[0]!r}: see --list")
+    plan = await make_plan(client, old, overwrite=invocation.flags.on("overwrite"))
+    return UndoOffer(plan, f"As at revision {revision}{remark}", f"--rev {revision}")
+
+
+async def _revision_before(invocation: Invocation, client: Client) -> tuple[int, str]:
+    """Return the revision of ``--before``, and a remark that says which moment it stands for."""
+    text = invocation.flags.text("before")
+    located = await locate(client)
+    now = time.time() if located is None else located.present.unix_ms / 1000
+    if abs(now - time.time()) > EXACT_SECONDS:
+        invocation.complain(
+            f"times are by the server's clock, which says {local(now)}; here it is {local(time.time())}"
+        )
+    try:
+        is_duration = ":" not in text and text.endswith(("h", "m", "s"))
+        moment = now - parse_duration(text) / 1e9 if is_duration else parse_moment(text, now)
+    except ValueError as error:
+        raise bad_args(f"--before {text}: {error}") from None
+    try:
+        sighting = await sighting_at(client, invocation.args[0], moment, await locate(client, moment))
+    except LookupError as error:
+        raise LookupError(f"no revision is known for {local(moment)}: {error}. Find it with --list") from None
+    early = moment - sighting.unix_ms / 1000
+    return sighting.revision, f" ({f'{early:.2f} s before ' if early >= 0.01 else ''}{local(moment)})"
+
+
+async def _from_loss(invocation: Invocation, client: Client, newest: int) -> UndoOffer:
+    flags = invocation.flags
+    revision = flags.number("change")
+    if revision:
+        loss = next(iter(await read_losses(client, invocation.args[0], revision, revision)), None)
+    else:
+        async with aclosing(_losses(invocation, client, newest, overwrites=flags.on("last-change"))) as losses:
+            loss = await anext(losses, None)
+    if loss is None:
+        where = f"revision {revision}" if revision else "the history, leased keys aside,"
+        what = "deletion or overwriting" if revision or flags.on("last-change") else "deletion"
+        raise LookupError(f"{where} has no {what} of keys that begin with {invocation.words[0]!r}: see --list")
+    plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
+    times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # for whoever has to decide
+    origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
+    return UndoOffer(plan, origin, f"--change {loss.revision}")
+
+
+async def _losses(
+    invocation: Invocation, client: Client, newest: int, *, overwrites: bool
+) -> AsyncGenerator[Loss, None]:
+    """Yield the losses that are no routine, newest first."""
+    progress = ProgressLine(invocation, "searched")
+    try:
+        async for losses, reached in losses_backwards(client, invocation.args[0], 1, newest, overwrites=overwrites):
+            for loss in losses:
+                if not loss.is_routine:
+                    yield loss
+            if progress.is_due():
+                progress.tell(f"the last {newest - reached + 1:,} revisions")
+    finally:
+        progress.end()
+
+
+async def _list_losses(invocation: Invocation, client: Client) -> list[dict[str, Json]]:
+    found: list[Loss] = []
+    newest = await newest_revision(client, invocation.args[0])
+    try:
+        async with aclosing(_losses(invocation, client, newest, overwrites=True)) as losses:
+            while len(found) < invocation.flags.number("limit") and (loss := await anext(losses, None)):
+                found.append(loss)
+    except CompactedError as error:
+        invocation.complain(f"the history before revision {error.compact_revision} is compacted")
+    times = await times_of(client, [loss.revision for loss in found])
+    return [
+        {
+            "revision": loss.revision,
+            "time": _when(times.get(loss.revision)),
+            "deleted": len(loss.deleted),
+            "overwritten": len(loss.overwritten),
+            "first_key": key_name(min(item.key for item in loss.items)),
+        }
+        for loss in found
+    ]
+
+
+def _when(bracket: Bracket | None) -> str | None:
+    if bracket is None:
+        return None
+    earlier, later = bracket.earlier.unix_ms / 1000, bracket.later.unix_ms / 1000
+    if not bracket.HasField("earlier"):
+        return f"before {local(later)}"
+    return local(later) if abs(later - earlier) <= EXACT_SECONDS else f"{local(earlier)} to {local(later)}"
+
+
+# showing, asking, writing
+
+
+def _print(invocation: Invocation, offer: UndoOffer) -> None:
+    invocation.line(f"{offer.origin}:")
+    for fate in Fate:
+        steps = [step for step in offer.plan if step.fate is fate]
+        if steps:
+            hint = " (--overwrite sets them back)" if fate is Fate.NEWER else ""
+            invocation.line(f"{_keys(len(steps))} {fate.value}{hint}")
+            _print_steps(invocation, steps)
+    invocation.stdout.flush()
+
+
+def _print_steps(invocation: Invocation, steps: Sequence[Reversal]) -> None:
+    shown = steps if invocation.flags.on("dry-run") else steps[:SHOWN]
+    for old, current, fate in shown:
+        lines = key_lines(old.key, None if current is None else current.value, old.value)
+        invocation.line("\n".join(lines) if fate.is_written else f"  {key_name(old.key)}")
+    if len(shown) < len(steps):
+        invocation.line(f"  ... and {len(steps) - len(shown):,} more (--dry-run shows all)")
+
+
+def _ask(invocation: Invocation, count: int) -> None:
+    invocation.stderr.write(f"Write {_keys(count)}? [y/N] ".encode())
+    invocation.stderr.flush()
+    if invocation.stdin.readline().strip().lower() not in (b"y", b"yes"):
+        raise CommandError(EXIT_ERROR, "nothing was written: answer y, or give --yes")
+
+
+async def _write(invocation: Invocation, offer: UndoOffer, client: Client) -> None:
+    writer = UndoWriter(client, offer.plan)
+    progress = ProgressLine(invocation, "brought back")
+    again = f"undelete {shlex.quote(invocation.words[0])} {offer.flags}"
+    again += " --overwrite" if invocation.flags.on("overwrite") else ""
+
+    def done() -> str:
+        return f"{writer.written:,} of {_keys(writer.total)}"
+
+    try:
+        await writer.run(lambda: progress.tell(done()) if progress.is_due() else None)
+    except (ClientError, asyncio.CancelledError):
+        progress.end()
+        invocation.complain(f"stopped after {done()}; go on with: kvctl {again}")
+        raise
+    progress.end()
+    invocation.line(f"Brought back {_keys(writer.written)}.")
+    if writer.missed:
+        names = ", ".join(map(key_name, writer.missed[:SHOWN])) + (", ..." if len(writer.missed) > SHOWN else "")
+        raise CommandError(EXIT_ERROR, f"{_keys(len(writer.missed))} left alone, written or expired meanwhile: {names}")
+
+
+def _keys(count: int) -> str:
+    return "1 key" if count == 1 else f"{count:,} keys"

@@ -1,0 +1,43 @@
+"""``snapshot save`` with several endpoints."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from recipes.ctl.cli import main
+from tests.support.clusters import OURS, ClusterProcesses
+from tests.support.etcd import newest
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", ["kvserver", "etcd"])
+def test_a_healthy_member_is_taken_or_else_the_last_one(kind: str, tmp_path: Path) -> None:
+    with ClusterProcesses(OURS if kind == "kvserver" else (str(newest().etcd),), 3, directory=tmp_path) as cluster:
+        first, second, third = (cluster[name] for name in ("m1", "m2", "m3"))
+
+        def kvctl(*words: str) -> str:
+            screen = io.BytesIO()
+            main([*words, "--endpoints", cluster.endpoints], io.BytesIO(), screen, screen, {})
+            return screen.getvalue().decode()
+
+        def save_from(endpoint: str) -> str:
+            """Repeat while an election or a busy machine makes the member look unhealthy."""
+            command = ("snapshot", "save", f"{tmp_path}/b.db", "--dial-timeout=300ms", "--command-timeout=1s")
+            while f"Taking the snapshot from {endpoint}\nSnapshot saved" not in (said := kvctl(*command)):
+                assert "is unhealthy" in said
+            assert kvctl("snapshot", "get", f"{tmp_path}/b.db", "k") == "k\nv\n"
+            return said
+
+        assert kvctl("put", "k", "v", "--command-timeout=60s") == "OK\n"
+        first.stop()
+        while "may lack the last writes" in (said := save_from(second.endpoint)):
+            assert f"{second.endpoint} is unhealthy" in said
+        assert f"{first.endpoint} is unhealthy" in said
+        third.kill()
+        assert "may lack the last writes" in save_from(second.endpoint)
+        second.kill()
+        assert "none of the endpoints" in kvctl("snapshot", "save", f"{tmp_path}/none.db", "--dial-timeout=50ms")
+        assert not list(tmp_path.glob("none*"))

@@ -1,0 +1,133 @@
+"""From a time to a revision: over restarts, with a damaged file, with a clock that was set back."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+from kvserver import limits
+from kvserver.config import Config
+from kvserver.errors import NoLeaderError
+from kvserver.node.core.sightings import Sightings
+from kvserver.node.revision_times import RevisionTimes
+from kvserver.node.service import outcome
+from kvserver.proto.times_pb2 import LocateRequest, LocateResponse
+from kvserver.server import Server
+from recipes import Client
+from recipes._undo.moments import sighting_at, times_of
+
+pytestmark = pytest.mark.asyncio
+
+
+class ClockedMember:
+    """The times of a real server, by a clock that the test sets."""
+
+    def __init__(self, server: Server, kv: Client, path: Path) -> None:
+        self.node, self.kv, self.path = server.service, kv, path
+        self.now = 0.0
+        self.restart()
+
+    def restart(self, owner: str = "a") -> None:
+        self.times = RevisionTimes(self.node, self.path, owner, lambda: self.now)
+        self.times.load()
+
+    async def live(self, *seconds: int, writing: str = "app/k") -> None:
+        for self.now in seconds:
+            if writing:
+                await self.kv.put(writing, "")
+            await self.times.look()
+
+    async def revision_at(self, moment: float) -> int:
+        answer = await outcome(self.times.locate, LocateRequest(unix_ms=int(moment * 1000)))
+        return (await sighting_at(self.kv, b"app/", moment, LocateResponse.FromString(answer))).revision
+
+
+def server_in(directory: Path) -> Server:
+    return Server(Config(data_dir=str(directory / "data"), listen_client_urls=("http://127.0.0.1:0",)))
+
+
+@pytest_asyncio.fixture
+async def member(tmp_path: Path) -> AsyncIterator[ClockedMember]:
+    async with server_in(tmp_path) as server, Client(server.client_url, timeout=60) as kv:
+        yield ClockedMember(server, kv, tmp_path / "times")
+
+
+async def test_idle_seconds_write_nothing_and_are_known_after_a_restart(member: ClockedMember) -> None:
+    await member.live(10, 11)
+    written = member.path.read_bytes()
+    await member.live(*range(12, 50), writing="")
+    assert member.path.read_bytes() == written
+    await member.live(50)
+    member.restart()
+    await member.live(90, writing="")
+    assert [await member.revision_at(moment) for moment in (10.9, 11.1, 30, 49.9, 70)] == [2, 3, 3, 3, 4]
+
+
+async def test_a_gap_is_refused_if_the_keys_changed_in_it(member: ClockedMember) -> None:
+    await member.live(10)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(member.node), "confirm_read", lambda _, done: done(NoLeaderError()))
+        await member.live(*range(11, 20), writing="")
+    await member.live(20)
+    await member.live(30, writing="other")
+    with pytest.raises(LookupError, match=r"cut off between revision 2 at .* and revision 3"):
+        await member.revision_at(15)
+    assert await member.revision_at(25) == 3
+
+
+async def test_a_time_that_the_clock_showed_twice_is_refused(member: ClockedMember) -> None:
+    await member.live(10, 11, 12, 11, 12, 13)
+    member.restart()
+    assert [await member.revision_at(moment) for moment in (10.5, 12.5)] == [2, 6]
+    with pytest.raises(LookupError, match=r"set back.*\[3, 5\]"):
+        await member.revision_at(11.5)
+
+
+async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: ClockedMember) -> None:
+    await member.live(10, 20, 30)
+    data = member.path.read_bytes()
+    member.path.write_bytes(data[:28] + b"\x02" + data[29:] + b"torn")
+    member.restart()
+    await member.live(40, 41)
+    member.restart()
+    assert [await member.revision_at(moment) for moment in (10.5, 30.5, 40.5)] == [2, 4, 5]
+    with pytest.raises(LookupError, match="between revision 2"):
+        await member.revision_at(20.5)
+    member.restart(owner="b")
+    with pytest.raises(LookupError, match="times begin with revision 6"):
+        await member.revision_at(40.5)
+
+
+async def test_the_oldest_times_are_forgotten(member: ClockedMember, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SIGHTINGS_MAX", 8)
+    await member.live(*range(2, 11))
+    member.restart()
+    assert await member.revision_at(4.5) == 4
+    with pytest.raises(LookupError, match="times begin with revision 4"):
+        await member.revision_at(3.5)
+
+
+async def test_an_unwritable_file_costs_one_warning(member: ClockedMember, caplog: pytest.LogCaptureFixture) -> None:
+    member.path.mkdir()
+    await member.live(10, 11)
+    assert await member.revision_at(10.5) == 2
+    assert caplog.text.count("will not outlast a restart") == 1
+
+
+async def test_revisions_that_the_store_lost_are_forgotten() -> None:
+    sightings = Sightings()
+    for moment, revision in enumerate((2, 9, 5)):
+        sightings.add(moment, revision)
+    assert list(sightings.revisions) == [2, 5]
+
+
+async def test_a_server_keeps_its_times_over_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SIGHTING_SECONDS_MAX", 600)
+    answers = []
+    for _ in range(2):
+        async with server_in(tmp_path) as server, Client(server.client_url, timeout=60) as kv:
+            answers.append((await times_of(kv, [1]))[1])
+    assert answers[0] == answers[1]
