@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.console.pages import (
     configurations,
+    deleted,
     edit,
     keys,
     locks,
@@ -26,6 +27,8 @@ ROUTES = (
     Route("/keys", keys.show),
     Route("/keys/edit", edit.show, edit.change),
     Route("/keys/delete", edit.show_delete, edit.delete),
+    Route("/keys/deleted", deleted.show),
+    Route("/keys/undelete", deleted.show_undelete, deleted.undelete),
     Route("/search", searching.show),
     Route("/services", services.show, services.change),
     Route("/locks", locks.show, locks.change),
