@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.flags import LOG_STREAMS
+from kvserver.processes import on_stop_signals, run_server_loop
+from kvserver.runtime import platform_notices, spare_what_is_loaded
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -173,7 +175,7 @@ def version_text() -> str:
     """Return the lines of ``--version``; the first four are in the form that tools parse of etcd's."""
     from kvserver.commit import commit
 
-    machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine().lower())
     return (
         f"etcd Version: {ETCD_VERSION}\n"
         f"Git SHA: {commit() or f'kvserver-{KVSERVER_VERSION}'}\n"
@@ -268,7 +270,6 @@ async def serve(config: Config) -> signal.Signals | None:
     if os.name == "posix":  # before the imports, which take a while
         loop.add_signal_handler(signal.SIGHUP, reopen_log_files)
 
-    from kvserver.runtime import spare_what_is_loaded
     from kvserver.server import Server
 
     stop: asyncio.Future[signal.Signals] = loop.create_future()
@@ -278,11 +279,7 @@ async def serve(config: Config) -> signal.Signals | None:
             log.info("received signal; shutting down", extra={"signal": received.name})
             stop.set_result(received)
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        try:
-            loop.add_signal_handler(number, stop_by, number)
-        except NotImplementedError:  # Windows
-            signal.signal(number, lambda value, _: loop.call_soon_threadsafe(stop_by, signal.Signals(value)))
+    on_stop_signals(stop_by)
     server = Server(config)
     console: ConsoleProcess | None = None
 
@@ -324,7 +321,7 @@ def _run(config: Config) -> signal.Signals | None:
     try:
         import uvloop
     except ImportError:  # not on Windows
-        return asyncio.run(serve(config))
+        return run_server_loop(serve(config))
     return uvloop.run(serve(config))
 
 
@@ -380,7 +377,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     log.info(
         "running", extra={"arguments": arguments, "kvserver-version": KVSERVER_VERSION, "etcd-version": ETCD_VERSION}
     )
-    for notice in config.notices:
+    for notice in (*platform_notices(), *config.notices):
         log.warning("%s", notice)
     if not config.data_dir:
         log.warning("'data-dir' was empty; using default", extra={"data-dir": str(config.data_path)})

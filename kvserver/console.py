@@ -13,16 +13,18 @@ import os
 import re
 import socket
 import ssl
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import TemporaryDirectory
 
 from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import StartupError
 from kvserver.flags import address_of
+from kvserver.processes import child_options, stop_process
 from kvserver.security.credentials import Credentials
 from kvserver.security.tls_machine import TlsMachine
 
@@ -55,7 +57,7 @@ class ConsoleProcess:
         self._flags = ["--open=false", "--attached", *([f"--listen={listen}"] if listen else []), *flags]
         others = {name: text for name, text in os.environ.items() if not name.startswith(("ETCDCTL_", "KVCTL_"))}
         self._environment = {**others, **(client or {}), "ETCDCTL_ENDPOINTS": ",".join(endpoints)}
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: subprocess.Popen[bytes] | None = None
 
     async def start(self) -> str | None:
         """Start it; return its address, None when it cannot run. Its log says why, and the node goes on without it."""
@@ -67,33 +69,29 @@ class ConsoleProcess:
             return None
         with ExitStack() as stack:
             if self._authorities:  # read before it tells its address
-                file = stack.enter_context(NamedTemporaryFile(prefix="kvserver-console-", suffix=".pem"))
-                file.write(self._authorities)
-                file.flush()
-                self._environment["ETCDCTL_CACERT"] = file.name
-            self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", found.module, "console", *self._flags),
-                stdin=asyncio.subprocess.PIPE,  # it ends with us, however we end
-                stdout=asyncio.subprocess.PIPE,
-                env=self._environment,
-                start_new_session=True,  # Ctrl-C comes to us alone, and we stop it
+                file = Path(stack.enter_context(TemporaryDirectory(prefix="kvserver-console-")), "authorities.pem")
+                await asyncio.to_thread(file.write_bytes, self._authorities)
+                self._environment["ETCDCTL_CACERT"] = str(file)
+            self._process = subprocess.Popen(  # noqa: ASYNC220  # a server's loop on Windows cannot start processes
+                (sys.executable, "-m", found.module, "console", *self._flags),
+                stdin=subprocess.PIPE,  # it ends with us, however we end
+                stdout=subprocess.PIPE,
+                **child_options(sys.executable, self._environment),
             )
             assert self._process.stdout is not None
-            address = re.search(rb"https?://\S+", await self._process.stdout.readline())
+            address = re.search(rb"https?://\S+", await asyncio.to_thread(self._process.stdout.readline))
         return None if address is None else address[0].decode()
 
     async def stop(self) -> None:
         """Stop it, if it runs."""
-        process = self._process
-        if process is None or process.returncode is not None:
-            return
-        process.terminate()
-        try:
-            async with asyncio.timeout(limits.DEVELOPMENT_STOP_SECONDS):
-                await process.wait()
-        except TimeoutError:
-            process.kill()
-            await process.wait()
+        process, self._process = self._process, None
+        if process is not None:
+            await asyncio.to_thread(_end, process)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    with process:
+        stop_process(process, limits.DEVELOPMENT_STOP_SECONDS)
 
 
 def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:

@@ -32,6 +32,7 @@ from pathlib import Path
 from kvserver import limits
 from kvserver.console import ConsoleProcess
 from kvserver.errors import StartupError
+from kvserver.processes import child_options, on_stop_signals, terminate
 from kvserver.security.settings import client_environment
 
 _COLOURS = (36, 33, 32, 35, 34, 31, 96)
@@ -198,17 +199,17 @@ class LocalCluster:
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
             limit=_LINE_BYTES_MAX,
-            start_new_session=True,  # Ctrl-C comes to us alone, and we stop them in order
+            **child_options(sys.executable),
         )
         self._processes.append(process)
         if self._stopping:
-            process.terminate()
+            terminate(process)
         assert process.stderr is not None
         head = f"{place.name} | "
         if self._colour:
             head = f"\x1b[{_COLOURS[number % len(_COLOURS)]}m{head}\x1b[0m"
         while line := await _read_line(process.stderr):
-            sys.stderr.write(head + line.decode(errors="replace").rstrip("\n") + "\n")
+            sys.stderr.write(head + line.decode(errors="replace").rstrip("\r\n") + "\n")
             if _READY in line and place.name not in self._ready:
                 self._ready.add(place.name)
                 if len(self._ready) == len(self._places):
@@ -217,16 +218,14 @@ class LocalCluster:
         code = await process.wait()
         if not self._stopping:
             how = f"by signal {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-            _say(f"{place.name} ended {how}. To start it again:\n  {shlex.join(command)}")
+            _say(f"{place.name} ended {how}. To start it again:\n  {_command_line(command)}")
 
     def _greet(self) -> None:
-        lines = [
-            f"{len(self._places)} members are ready; Ctrl-C stops them.",
-            f"export ETCDCTL_ENDPOINTS={','.join(place.client_url for place in self._places)}",
-        ]
+        variables = {"ETCDCTL_ENDPOINTS": ",".join(place.client_url for place in self._places)}
         if self._client is not None:
-            lines += (f"export {name}={shlex.quote(path)}" for name, path in client_environment(self._client).items())
-        _say("\n".join(lines))
+            variables |= client_environment(self._client)
+        exports = (_export(name, value) for name, value in variables.items())
+        _say("\n".join((f"{len(self._places)} members are ready; Ctrl-C stops them.", *exports)))
 
     async def _show_console(self, console: ConsoleProcess) -> None:
         """Serve the console from the moment when all members are ready."""
@@ -242,7 +241,7 @@ class LocalCluster:
     async def _end(self) -> None:
         running = [process for process in self._processes if process.returncode is None]
         for process in running:
-            process.terminate()
+            terminate(process)
         try:
             async with asyncio.timeout(limits.DEVELOPMENT_STOP_SECONDS):
                 await asyncio.gather(*(process.wait() for process in running))
@@ -265,6 +264,19 @@ async def _read_line(stream: asyncio.StreamReader) -> bytes:
         return error.partial
     except asyncio.LimitOverrunError as error:
         return await stream.readexactly(error.consumed)
+
+
+def _export(name: str, value: str) -> str:
+    """Return the line that sets a variable in the user's shell, which on Windows is taken to be PowerShell."""
+    return f"$env:{name} = {_quote(value)}" if sys.platform == "win32" else f"export {name}={_quote(value)}"
+
+
+def _command_line(words: Sequence[str]) -> str:
+    return ("& " if sys.platform == "win32" else "") + " ".join(map(_quote, words))
+
+
+def _quote(word: str) -> str:
+    return "'" + word.replace("'", "''") + "'" if sys.platform == "win32" else shlex.quote(word)
 
 
 def _say(text: str) -> None:
@@ -305,8 +317,7 @@ def _parser() -> argparse.ArgumentParser:
 
 async def _serve(cluster: LocalCluster) -> int:
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    on_stop_signals(lambda _: stop.set())
     return await cluster.run(stop)
 
 

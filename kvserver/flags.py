@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import re
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
@@ -115,6 +116,8 @@ def parse_url(text: str) -> str:
     if url.scheme in ("unix", "unixs"):
         if not url.netloc + url.path:
             raise ValueError(f"URL must name a socket file: {text}")
+        if sys.platform == "win32":
+            raise ValueError(f"Unix sockets are not available on Windows: {text}; write http://127.0.0.1:PORT")
         return text
     if "@" in url.netloc:
         raise ValueError("URL must not contain a user or password")

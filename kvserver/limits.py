@@ -204,6 +204,9 @@ ACCEPT_PAUSE_SECONDS = 0.5
 DESCRIPTORS_RESERVED = 150
 """File descriptors that client connections leave to the log, snapshots and peers: etcd's number."""
 
+WINDOWS_SOCKETS_MAX = 512
+"""Sockets of a server on Windows, the reserved ones included: Python's ``select`` takes no more there."""
+
 REFUSED_CONNECTION_LOGS_PER_SECOND = 10
 """Log lines about connections that were no client's; a scanner must not fill the disk."""
 

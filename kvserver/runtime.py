@@ -50,6 +50,21 @@ def system_rng() -> Rng:
     return random.SystemRandom()
 
 
+def platform_notices() -> list[str]:
+    """Return what an operator should know of this system and this installation."""
+    import google_crc32c
+
+    found = []
+    if sys.platform == "win32":
+        found.append("on Windows kvserver is for development and tests, not for production: a power loss may lose data")
+    if google_crc32c.implementation != "c":
+        found.append(
+            "checksums are computed in pure Python, which slows every write and start: google-crc32c is installed "
+            "without its C extension; use a Python and a system for which it has a wheel"
+        )
+    return found
+
+
 def tune_interpreter() -> None:
     """Set up the interpreter for a process that is nothing but a node; an embedder's settings are its own.
 

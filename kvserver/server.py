@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextlib import AsyncExitStack
 from functools import partial
 from math import inf
@@ -93,7 +94,13 @@ class Server:
         Raises:
             StartupError: a port, the data directory or the configuration cannot be used; says which and why.
         """
-        self._closed = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        if sys.platform == "win32" and isinstance(loop, asyncio.ProactorEventLoop):
+            raise StartupError(
+                "on Windows a Server needs a selector loop: run it with "
+                "asyncio.Runner(loop_factory=asyncio.SelectorEventLoop), or use recipes.testing.EmbeddedNode"
+            )
+        self._closed = loop.create_future()
         try:
             if self.config.backup_dir:
                 from kvserver.backups import check_directory

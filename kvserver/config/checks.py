@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import sys
 from dataclasses import fields
 from typing import cast
 
@@ -38,6 +39,8 @@ def validate(config: Options) -> None:
             _check_urls(name, cast("tuple[str, ...]", value))
     if not config.listen_client_urls:
         raise ConfigError("--listen-client-urls is empty; expected at least one URL to serve clients on")
+    if sys.platform == "win32" and config.socket_reuse_port:
+        raise ConfigError("--socket-reuse-port is not supported: Windows has no SO_REUSEPORT")
     if not config.name:
         raise ConfigError("--name is empty; expected a name for this member")
     _check_choice("initial-cluster-state", config.initial_cluster_state, ("new", "existing"))

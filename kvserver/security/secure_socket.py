@@ -7,7 +7,6 @@ begins with :meth:`SecureSocket.release`.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from functools import partial
 from typing import TYPE_CHECKING
@@ -196,7 +195,7 @@ class SecureSocket(socket.socket):
     def dup(self) -> SecureSocket:
         """Return the connection with a descriptor of its own; this object can only be closed then, and says nothing."""
         machine, self._machine = self.machine, None
-        plain = socket.socket(self.family, self.type, self.proto, fileno=os.dup(self.fileno()))
+        plain = socket.socket(self.family, self.type, self.proto, fileno=socket.dup(self.fileno()))
         other = SecureSocket(plain, machine)
         other._read_ahead, other._unsent, other._unsent_of = self._read_ahead, self._unsent, self._unsent_of
         other._finished = self._finished

@@ -15,8 +15,9 @@ from typing import TextIO
 import zstandard
 
 from kvserver.errors import DataDirError
+from kvserver.storage import OsFileSystem
 from kvserver.storage.frame import FLAG_LIST, FLAG_ZSTD, unpack_records
-from kvserver.storage.fs import FileSystem, OsFileSystem, join
+from kvserver.storage.fs import FileSystem, join
 from kvserver.storage.segment import SegmentReader, raw_payload
 from kvserver.storage.snapshot import BROKEN_SUFFIX, Snapshotter
 from kvserver.storage.snapshot import SUFFIX as SNAPSHOT_SUFFIX

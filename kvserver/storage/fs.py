@@ -140,13 +140,16 @@ class OsFile:
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
+    def _read(self, size: int, offset: int) -> bytes:
+        return os.pread(self._fd, size, offset)
+
     def pread(self, size: int, offset: int) -> bytes:
-        data = os.pread(self._fd, size, offset)
+        data = self._read(size, offset)
         if len(data) == size or not data:
             return data
         parts = [data]  # a single read stops at 2 GiB or at a signal
         have = len(data)
-        while have < size and (data := os.pread(self._fd, size - have, offset + have)):
+        while have < size and (data := self._read(size - have, offset + have)):
             parts.append(data)
             have += len(data)
         return b"".join(parts)
@@ -210,15 +213,25 @@ class OsFile:
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
                     raise
-                os.ftruncate(self._fd, size)  # file systems without it: a sparse file still reads as zeros
+                self.truncate(size)  # file systems without it: a sparse file still reads as zeros
         else:
-            os.ftruncate(self._fd, size)
+            self.truncate(size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
+
+    def try_lock(self) -> bool:
+        """Locks the file until it is closed; returns False if somebody else has."""
+        import fcntl
+
+        try:
+            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
 
     def close(self) -> None:
         fd, self._fd = self._fd, -1
@@ -227,17 +240,15 @@ class OsFile:
 
 
 class OsLock:
-    """A lock held through ``flock`` on an open file: the system gives it up when the process ends, however it ends."""
+    """A lock held on an open file: the system gives it up when the process ends, however it ends."""
 
-    __slots__ = ("_fd",)
+    __slots__ = ("_file",)
 
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
+    def __init__(self, file: OsFile) -> None:
+        self._file = file
 
     def release(self) -> None:
-        fd, self._fd = self._fd, -1
-        if fd >= 0:
-            os.close(fd)
+        self._file.close()
 
 
 class OsFileSystem:
@@ -247,12 +258,15 @@ class OsFileSystem:
         flags = os.O_RDWR if create or write else os.O_RDONLY
         if create:
             flags |= os.O_CREAT | os.O_EXCL
+        return self._open(path, flags)
+
+    def _open(self, path: str, flags: int) -> OsFile:
         return OsFile(os.open(path, flags, FILE_MODE))
 
     def mkdir(self, path: str) -> None:
         path = path.rstrip("/") or "/"
         missing = []
-        while path and not os.path.isdir(path):
+        while path and path not in missing and not os.path.isdir(path):  # a missing drive is its own parent
             missing.append(path)
             path = os.path.dirname(path)
         for directory in reversed(missing):
@@ -283,23 +297,24 @@ class OsFileSystem:
             os.close(fd)
 
     def lock(self, path: str) -> OsLock:
-        import fcntl
-
-        fd = os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
+        file = self._open(path, os.O_RDWR | os.O_CREAT)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        except BlockingIOError:
-            holder = ""
-            with contextlib.suppress(OSError):
-                holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
-            os.close(fd)
-            who = f"process {holder}" if holder.isdigit() else "another process"
-            raise DataDirError(
-                f"{path}: the directory is in use by {who}; stop that node or choose another --data-dir or --wal-dir"
-            ) from None
+            if not file.try_lock():
+                raise DataDirError(
+                    f"{path}: the directory is in use by {_holder(file)}; stop that node or choose another --data-dir "
+                    "or --wal-dir"
+                )
+            file.truncate(0)
+            write_all(file, f"{os.getpid()}\n".encode(), 0)
         except BaseException:
-            os.close(fd)
+            file.close()
             raise
-        return OsLock(fd)
+        return OsLock(file)
+
+
+def _holder(lock_file: OsFile) -> str:
+    """Who holds a lock, for people."""
+    pid = b""
+    with contextlib.suppress(OSError):
+        pid = lock_file.pread(32, 0).strip()
+    return f"process {pid.decode()}" if pid.isdigit() else "another process"

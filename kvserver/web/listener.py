@@ -270,7 +270,7 @@ class Listener:
                 self._pause(listening, str(error))
                 return
             sock.setblocking(False)
-            if sock.family != socket.AF_UNIX:
+            if sock.family in (socket.AF_INET, socket.AF_INET6):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             peer = peer_address(address)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -46,10 +47,10 @@ _CODE_NAMES = tuple(
 
 def connections_max() -> int:
     """Return how many client connections the process has descriptors for."""
-    try:
-        import resource
-    except ImportError:  # not on Windows
-        return 1 << 30
+    if sys.platform == "win32":
+        return limits.WINDOWS_SOCKETS_MAX - limits.DESCRIPTORS_RESERVED
+    import resource
+
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if soft == resource.RLIM_INFINITY:
         return 1 << 30

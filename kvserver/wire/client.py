@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl as ssl_module
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -276,6 +277,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             async with asyncio.timeout(timeout_seconds):
                 shown = None if ssl is None else host if server_name is None else server_name
                 if socket_file:
+                    if sys.platform == "win32":
+                        raise OSError("Unix sockets are not available on Windows")
                     _, connection = await loop.create_unix_connection(make, socket_file, ssl=ssl, server_hostname=shown)
                 else:
                     _, connection = await loop.create_connection(make, host, port, ssl=ssl, server_hostname=shown)

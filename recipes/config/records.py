@@ -217,8 +217,8 @@ def author() -> str:
     """Return who runs this process: ``user@host``."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container without a passwd file
-        user = str(os.getuid())
+    except (KeyError, OSError, ImportError):  # a container without a passwd file, Windows without USERNAME
+        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname()}"
 
 

@@ -52,7 +52,7 @@ def main(
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = EXIT_BY_SIGPIPE
     except KeyboardInterrupt:
-        if argv is None:
+        if argv is None and sys.platform != "win32":
             # Die of the signal, so that a shell script that started us ends too.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import http.client
-import signal
 import socket
 import subprocess
 import tempfile
@@ -20,6 +19,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 
+from kvserver.processes import child_options, set_paused, stop_process
 from recipes.client.client import Client
 from recipes.client.tls import Tls
 from recipes.errors import ClientError
@@ -31,6 +31,9 @@ READY_SECONDS_MAX = 60.0
 
 STOP_SECONDS_MAX = 20.0
 LOG_BYTES = 4000
+
+_SHARES_PORTS = hasattr(socket, "SO_REUSEPORT")
+"""Whether a port can stay reserved while its member is down; not on Windows."""
 
 
 class ClusterMember:
@@ -73,7 +76,7 @@ class ClusterMember:
             raise RuntimeError(f"member {self.name} runs already")
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **child_options(self._command[0])
             )
         if wait:
             self.wait_ready()
@@ -111,41 +114,45 @@ class ClusterMember:
 
     def stop(self) -> None:
         """Stop it in order: it answers what is under way, and hands its leadership over."""
-        self._end(signal.SIGTERM)
+        if self._process is not None:
+            self.resume()
+            stop_process(self._process, STOP_SECONDS_MAX)
 
     def kill(self) -> None:
         """End it at once, as a power failure does; its data stays."""
-        self._end(signal.SIGKILL)
-
-    def _end(self, how: signal.Signals) -> None:
-        process = self._process
-        if process is None or process.poll() is not None:
-            return
-        self.resume()
-        process.send_signal(how)
-        try:
-            process.wait(STOP_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._paused = False
 
     def pause(self) -> None:
         """Stop its process from running; its connections stay open and silent until :meth:`resume`."""
         if not self.is_running:
             raise RuntimeError(f"member {self.name} is not running")
         assert self._process is not None
-        self._process.send_signal(signal.SIGSTOP)
+        set_paused(self._process.pid, True)
         self._paused = True
 
     def resume(self) -> None:
         """Let a paused process go on."""
         if self._paused and self._process is not None:
             self._paused = False
-            self._process.send_signal(signal.SIGCONT)
+            if self._process.poll() is None:
+                set_paused(self._process.pid, False)
 
     def __repr__(self) -> str:
         state = "running" if self.is_running else "paused" if self._paused else "stopped"
         return f"ClusterMember({self.name!r}, {self.endpoint!r}, {state})"
+
+
+def _reserve(reserved: ExitStack) -> int:
+    """Take a port that a member can share, and nobody else."""
+    door = reserved.enter_context(socket.socket())
+    if _SHARES_PORTS:
+        door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    door.bind(("127.0.0.1", 0))
+    port: int = door.getsockname()[1]
+    return port
 
 
 class EmbeddedCluster:
@@ -200,8 +207,9 @@ class EmbeddedCluster:
         try:
             directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="kvserver-test-")))
             self._stack.enter_context(self._network)
+            reserved = self._stack.enter_context(ExitStack())
             places = [
-                Place(f"m{number}", self._reserve(), self._network.open_port(), self._secure)
+                Place(f"m{number}", _reserve(reserved), self._network.open_port(), self._secure)
                 for number in range(1, self._size + 1)
             ]
             if self._secure:
@@ -213,9 +221,9 @@ class EmbeddedCluster:
                 )
             members = []
             for place in places:
-                behind = self._reserve()
+                behind = _reserve(reserved)
                 flags = [
-                    "--socket-reuse-port",
+                    *(["--socket-reuse-port"] if _SHARES_PORTS else []),
                     f"--listen-peer-urls={place.peer_url.rpartition(':')[0]}:{behind}",
                     *self._flags,
                 ]
@@ -226,6 +234,8 @@ class EmbeddedCluster:
                 members.append(ClusterMember(place.name, f"127.0.0.1:{place.client_port}", command, log, self.tls))
                 self._stack.callback(members[-1].kill)
             self.members = tuple(members)
+            if not _SHARES_PORTS:
+                reserved.close()
             for member in members:
                 member.start(wait=False)
             for member in members:
@@ -234,14 +244,6 @@ class EmbeddedCluster:
             self.stop()
             raise
         return self
-
-    def _reserve(self) -> int:
-        """Take a port that a member can share, and nobody else."""
-        door = self._stack.enter_context(socket.socket())
-        door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        door.bind(("127.0.0.1", 0))
-        port: int = door.getsockname()[1]
-        return port
 
     def stop(self) -> None:
         """End all members and remove their data."""

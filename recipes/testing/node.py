@@ -10,6 +10,7 @@ from datetime import timedelta
 from types import TracebackType
 from urllib.parse import urlsplit
 
+from kvserver.processes import run_server_loop
 from recipes.client.client import Client
 from recipes.testing.starting import start_in_thread
 
@@ -64,7 +65,7 @@ class EmbeddedNode:
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._serve())
+            run_server_loop(self._serve())
         except BaseException as error:
             if not self._ready.done():
                 self._ready.set_exception(error)

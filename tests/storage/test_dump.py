@@ -7,9 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvserver.storage import Snapshotter, Wal, WalOptions
+from kvserver.storage import OsFileSystem, Snapshotter, Wal, WalOptions
 from kvserver.storage.dump import dump, main
-from kvserver.storage.fs import OsFileSystem
 from kvserver.storage.wal import segment_path
 from tests.storage.logs import DIRECTORY, create, sample_batches, write
 from tests.support.simfs import SimFileSystem

@@ -23,10 +23,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from kvserver.processes import child_options, stop_process
+
 CRASHES_VARIABLE = "KVSERVER_TESTS_CRASHES"
 """Names the folder in which ``tests.support.crashes`` looks for reports of processes that died."""
 
-FAULT_EXIT_CODES = {-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT, -signal.SIGILL, -signal.SIGFPE}
+FAULT_EXIT_CODES = {
+    -each for each in signal.Signals if each.name in ("SIGSEGV", "SIGBUS", "SIGABRT", "SIGILL", "SIGFPE")
+}
 
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 10.0
@@ -131,14 +135,14 @@ class ServerProcess:
             ProcessFailedError: it ended, or was not ready in time.
         """
         self._report_fault()
+        command = self.command()
         with self.log_path.open("ab") as log:
             self._process = subprocess.Popen(
-                self.command(),
+                command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, "PYTHONFAULTHANDLER": "1", **self.env},
-                start_new_session=True,
+                **child_options(command[0], {**os.environ, "PYTHONFAULTHANDLER": "1", **self.env}),
             )
         if wait:
             self.wait_ready()
@@ -184,24 +188,17 @@ class ServerProcess:
 
     def stop(self) -> int:
         """End it gracefully (SIGTERM), by force after a while; answers the exit code."""
-        return self._end(signal.SIGTERM)
+        if self._process is None:
+            return 0
+        stop_process(self._process, STOP_SECONDS_MAX)
+        return self._process.returncode
 
     def kill(self) -> int:
         """End it at once (SIGKILL); the data directory stays."""
-        return self._end(signal.SIGKILL)
-
-    def _end(self, how: signal.Signals) -> int:
-        process = self._process
-        if process is None:
+        if self._process is None:
             return 0
-        if process.poll() is None:
-            process.send_signal(how)
-            try:
-                process.wait(STOP_SECONDS_MAX)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        return process.returncode
+        self._process.kill()
+        return self._process.wait()
 
     def _report_fault(self) -> None:
         if self.returncode in FAULT_EXIT_CODES and CRASHES_VARIABLE in os.environ:

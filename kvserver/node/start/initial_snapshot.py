@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -113,15 +114,11 @@ class InitialSnapshot:
             return Database(file, self.path).digest()
 
     def _open(self, file: BinaryIO) -> Contents:
-        import fcntl
-
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if _is_locked(file):
             raise DatabaseError(
                 f"{self.path}: a running etcd writes to it: stop that etcd, or take a snapshot of it with "
                 "'kvctl snapshot save'"
-            ) from None
+            )
         contents = Contents(file, self.path, self.raise_by)
         if self.needs_digest and not contents.database.has_digest:
             raise DatabaseError(
@@ -208,6 +205,10 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         try:
             data_dir.accept()
             for path, made in reversed(unfinished.items()):
+                if sys.platform == "win32":  # it renames no directory with an open file, and replaces no empty one
+                    data_dir.lock.release()
+                    if path.is_dir():
+                        path.rmdir()
                 made.rename(path)
                 fs.fsync_dir(str(path.parent))
         finally:
@@ -218,6 +219,19 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         for path in unfinished.values():
             shutil.rmtree(path, ignore_errors=True)
     return data_dir.identity
+
+
+def _is_locked(file: BinaryIO) -> bool:
+    """Return whether an etcd has the database open; if not, none can open it while the file is."""
+    if sys.platform == "win32":
+        return False  # there is no flock to ask
+    import fcntl
+
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
 
 
 def _header(contents: Contents, identity: Identity, index: int) -> StateHeader:

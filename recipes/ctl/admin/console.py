@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import signal
 import ssl
 import sys
+import threading
 import webbrowser
+from contextlib import suppress
 from dataclasses import replace
 
+from kvserver.processes import on_stop_signals, run_server_loop
 from recipes.console.connection import Connection
 from recipes.console.options import Options, parse_listen
 from recipes.console.server import Console
@@ -57,7 +59,7 @@ def run(invocation: Invocation) -> None:
             "give --cert-file and --key-file, or put a proxy with TLS before it"
         )
     try:
-        asyncio.run(_serve(invocation, connection, options))
+        run_server_loop(_serve(invocation, connection, options))
     except OSError as error:
         raise CommandError(
             EXIT_ERROR,
@@ -92,10 +94,9 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
 async def _serve(invocation: Invocation, connection: Connection, options: Options) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop.set)
+    on_stop_signals(lambda _: stop.set())
     if invocation.flags.on("attached"):
-        loop.add_reader(invocation.stdin, _end_with, invocation.stdin.fileno(), stop)
+        threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
     async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
         invocation.line(f"The console is at {console.url} (Ctrl-C ends it)")
         invocation.stdout.flush()
@@ -104,9 +105,12 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
         await stop.wait()
 
 
-def _end_with(source: int, stop: asyncio.Event) -> None:
-    if not os.read(source, 4096):
-        stop.set()
+def _end_with(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    """Stop at the end of the input. It runs on a thread, since a loop on Windows cannot wait for a pipe."""
+    while os.read(source, 4096):
+        pass
+    with suppress(RuntimeError):  # the loop has ended before
+        loop.call_soon_threadsafe(stop.set)
 
 
 async def _started(connection: Connection, options: Options, *, is_fixed: bool) -> Console:

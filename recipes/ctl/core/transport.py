@@ -13,12 +13,13 @@ which keeps the connection going.
 
 from __future__ import annotations
 
-import os
 import selectors
 import socket
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     import ssl
 
 Response = TypeVar("Response", bound=Message)
+
+_CTRL_C_SECONDS = 0.2
+"""How long Ctrl-C may go unnoticed on Windows."""
 
 READ_BYTES = 1 << 18
 """Read from the socket at once."""
@@ -231,6 +235,8 @@ class Connection:
         if address is None:
             raise OSError("no port number in the address, write host:port")
         if isinstance(address, str):
+            if sys.platform == "win32":
+                raise OSError("Unix sockets are not available on Windows")
             self.socket = socket.socket(socket.AF_UNIX)
             self.socket.settimeout(timeout)
             self.socket.connect(address)
@@ -358,7 +364,7 @@ class Client:
         self._next = 0
         self._connection: Connection | None = None
         self._selector = selectors.DefaultSelector()
-        self._wake_read = self._wake_write = -1
+        self._wake_pair: tuple[socket.socket, ...] = ()
 
     def only(self, endpoint: str) -> Client:
         """Return a client like this one for one endpoint."""
@@ -541,14 +547,17 @@ class Client:
             self._select(max(0.0, min(times) - now) if times else None, connection)
 
     def _select(self, timeout: float | None, connection: Connection | None) -> None:
+        if sys.platform == "win32":  # its select() wants a socket at least, and Ctrl-C does not end it
+            self._waker()
+            timeout = _CTRL_C_SECONDS if timeout is None else min(timeout, _CTRL_C_SECONDS)
         if connection is not None and connection.machine.closing:
             connection = None
         if connection is not None:
             self._selector.register(connection.socket, selectors.EVENT_READ)
         try:
             for key, _ in self._selector.select(timeout):
-                if key.fd == self._wake_read:
-                    os.read(self._wake_read, 4096)
+                if key.fileobj in self._wake_pair:
+                    self._wake_pair[0].recv(4096)
                 elif connection is not None:
                     connection.read()
         finally:
@@ -561,15 +570,19 @@ class Client:
 
     def wake(self) -> None:
         """Make :meth:`wait` look again; from any thread."""
-        os.write(self.wake_descriptor(), b"\0")
+        with suppress(BlockingIOError):  # enough bytes wait to wake it
+            self._waker().send(b"\0")
 
     def wake_descriptor(self) -> int:
         """Return the descriptor that wakes :meth:`wait` when a byte is written to it."""
-        if self._wake_write < 0:
-            self._wake_read, self._wake_write = os.pipe()
-            os.set_blocking(self._wake_write, False)
-            self._selector.register(self._wake_read, selectors.EVENT_READ)
-        return self._wake_write
+        return self._waker().fileno()
+
+    def _waker(self) -> socket.socket:
+        if not self._wake_pair:
+            self._wake_pair = socket.socketpair()  # Windows cannot wait for a pipe
+            self._wake_pair[1].setblocking(False)
+            self._selector.register(self._wake_pair[0], selectors.EVENT_READ)
+        return self._wake_pair[1]
 
     # connections
 
@@ -637,7 +650,6 @@ class Client:
             self._connection.flush()
             self._leave(self._connection)
         self._selector.close()
-        if self._wake_write >= 0:
-            os.close(self._wake_read)
-            os.close(self._wake_write)
-            self._wake_read = self._wake_write = -1
+        for end in self._wake_pair:
+            end.close()
+        self._wake_pair = ()
