@@ -1,0 +1,173 @@
+"""A program that was started, as kvctl sees it, and how it ended."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from recipes.ctl.core.exits import CommandError
+from recipes.ctl.process.messages import Message
+from recipes.ctl.process.posix import shared_time
+from recipes.ctl.process.streams import OutputRelay
+
+if TYPE_CHECKING:
+    from recipes.held import Held
+
+EXIT_KVCTL_FAILED = 125
+EXIT_NOT_EXECUTABLE = 126
+EXIT_NOT_FOUND = 127
+EXIT_BY_SIGNAL = 128
+"""The number of the signal is added, as in a shell."""
+
+EXTENSIONS_PER_TTL = 20
+"""How often the watchdog is told the lease's deadline."""
+
+
+class ProgramStartError(CommandError):
+    """A program could not be started; the exit code is that of a shell.
+
+    Attributes:
+        reason: What the system said.
+    """
+
+    def __init__(self, program: str, number: int) -> None:
+        self.reason = os.strerror(number).lower()
+        code = EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
+        hint = ""
+        if number == errno.ENOEXEC or (number == errno.ENOENT and os.sep in program and os.path.isfile(program)):
+            hint = "; a script begins with a line such as #!/bin/sh, without BOM or CR"
+        elif number == errno.ENOENT and " " in program:
+            hint = "; no shell is used: give each argument by itself, or use sh -c"
+        super().__init__(code, f"cannot start {program!r}: {self.reason}{hint}")
+
+
+class ProgramExit(NamedTuple):
+    """How a program ended. One that was lost or stopped before its start counts as ended by SIGTERM.
+
+    Attributes:
+        status: Its exit status, negative for a signal.
+        lost: Whether what it held was lost or in doubt while it ran: its work is not done then, whatever the status.
+        stopped: Whether kvctl asked it to end.
+        tail: The end of its output, if that was asked for.
+    """
+
+    status: int
+    lost: bool
+    stopped: bool
+    tail: bytes
+
+    @property
+    def code(self) -> int:
+        """The exit code that a shell would report."""
+        return self.status if self.status >= 0 else EXIT_BY_SIGNAL - self.status
+
+    def pass_on(self) -> None:
+        """End the command as the program ended; return if that was a success."""
+        if self.status == -signal.SIGINT:
+            raise KeyboardInterrupt  # kvctl dies of the signal too, and so a calling script ends
+        if self.status:
+            raise CommandError(self.code, None)
+
+
+class Child:
+    """A program and its descendants; made by ``Supervisor.start``.
+
+    Attributes:
+        pid: Its process id; 0 if it has not begun.
+        stopped: Whether it was asked to end.
+        quiet: Whether it is a helper of kvctl, for which signals are not meant.
+        interactive: Whether a terminal is its input and output.
+        begun: Set when the start is over, well or not.
+        gone: Set when all its processes have ended.
+    """
+
+    def __init__(
+        self, name: str, number: int, send: Callable[[Message], None], held: Held | None, output: OutputRelay
+    ) -> None:
+        self.name = name
+        self.pid = 0
+        self.stopped = self.quiet = self.interactive = False
+        self.begun = asyncio.Event()
+        self.gone = asyncio.Event()
+        self._number = number
+        self._send = send
+        self._held = held
+        self._output = output
+        self._lost = False
+        self._result: int | CommandError = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def stop(self) -> None:
+        """Send SIGTERM to all its processes, once, and kill them after ``kill_after``."""
+        if not self.gone.is_set():
+            self.stopped = True
+            self._send(("stop", self._number))
+
+    def send_signal(self, number: int, to_group: bool = False) -> None:
+        """Send a signal to the program, or to its process group."""
+        if not self.gone.is_set():
+            self._send(("signal", self._number, int(number), to_group))
+
+    async def wait(self) -> ProgramExit:
+        """Return how it ended, when all its processes have. Cancelling leaves it running.
+
+        Raises:
+            CommandError: the watchdog died.
+        """
+        await self.gone.wait()
+        await self._output.drained()
+        if isinstance(self._result, CommandError):
+            raise self._result
+        return ProgramExit(self._result, self._lost, self.stopped, self._output.tail)
+
+    async def close(self) -> None:
+        """Stop it, and wait despite cancellations until it is gone: only then may its lock be given up."""
+        self.stop()
+        cancelled = None
+        while not self.gone.is_set():
+            try:
+                await self.gone.wait()
+            except asyncio.CancelledError as error:
+                cancelled = error
+        if cancelled is not None:
+            raise cancelled
+
+    # for the supervisor
+
+    def lease(self) -> tuple[float, float]:
+        """Return when its lease may end, and the ttl."""
+        if self._held is None:
+            return float("inf"), 0.0
+        now = shared_time()  # first, so that a pause in between makes the deadline earlier
+        return now + (0.0 if self._held.lost.is_set() else self._held.session.remaining), float(self._held.session.ttl)
+
+    def follow_lease(self) -> None:
+        """Keep the watchdog informed from now on."""
+        if self._held is not None:
+            self._held.lost.add_callback(self._lose)
+            self._extend(self._held)
+
+    def _extend(self, held: Held) -> None:
+        deadline, ttl = self.lease()
+        if held.lost.is_set():
+            self._lose()
+        else:
+            self._send(("extend", self._number, deadline))
+            self._timer = asyncio.get_running_loop().call_later(ttl / EXTENSIONS_PER_TTL, self._extend, held)
+
+    def _lose(self) -> None:
+        self._lost |= not self.gone.is_set()
+        self.stop()
+
+    def finish(self, result: int | CommandError, expired: bool = False) -> None:
+        """Take note of its exit status, or of why it has none."""
+        self._result = result
+        self._lost |= expired
+        if self._timer is not None:
+            self._timer.cancel()
+        self.begun.set()
+        self.gone.set()

@@ -1,0 +1,130 @@
+"""kvctl's signals and terminal on POSIX systems: to a shell, kvctl and its programs behave as one job.
+
+A program has a process group of its own, and a terminal serves one group. The program gets the terminal at its start if
+that is both its input and its output; otherwise when it asks for it, so a pager behind kvctl keeps working. Whichever
+side then gets Ctrl-C or Ctrl-Z, the other side follows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+RETRY_SECONDS = 0.1
+"""The pause before a program may ask again for a terminal that kvctl does not have."""
+
+
+class JobControl:
+    """Takes kvctl's signals until it is closed; outside the main thread it takes none.
+
+    Args:
+        pass_on: Sends a signal to the programs, to their whole groups if told so; returns whether there are any.
+        on_stop: Called with a signal that asks kvctl to end.
+    """
+
+    def __init__(self, pass_on: Callable[[int, bool], bool], on_stop: Callable[[int], None]) -> None:
+        self._pass_on = pass_on
+        self._on_stop = on_stop
+        self._loop = asyncio.get_running_loop()
+        self._taken: list[int] = []
+        self._terminal: int | None = None
+        self._borrower = 0  # the group that has the terminal whenever kvctl's job has it
+        if threading.current_thread() is not threading.main_thread():
+            return
+        others = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
+        self._taken = [signal.SIGINT, signal.SIGTERM]
+        self._taken += [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
+        for number in self._taken:
+            self._loop.add_signal_handler(number, self._take, number)
+        with suppress(OSError):  # there is none
+            self._terminal = os.open("/dev/tty", os.O_RDWR)
+
+    def close(self) -> None:
+        """Give the signals back."""
+        for number in self._taken:
+            self._loop.remove_signal_handler(number)
+        if self._terminal is not None:
+            os.close(self._terminal)
+
+    def _take(self, number: int) -> None:
+        if number in (signal.SIGINT, signal.SIGTERM):
+            self._on_stop(number)
+        elif number == signal.SIGTSTP:
+            self._suspend(os.getpid(), number)
+        else:
+            # What a terminal sends is for the group. The others mean "reload" to a server, and would kill its workers.
+            passed = self._pass_on(number, number in (signal.SIGQUIT, signal.SIGWINCH))
+            if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
+                self._on_stop(number)
+
+    def started(self, pid: int, interactive: bool) -> None:
+        """Lend the terminal to a program whose input and output it is."""
+        if interactive:
+            self._lend(pid)
+
+    def suspended(self, pid: int, number: int) -> None:
+        """Follow a program that was suspended by this signal."""
+        if self._terminal is None:
+            return
+        if number in (signal.SIGTTIN, signal.SIGTTOU):
+            if self._lend(pid):
+                self._pass_on(signal.SIGCONT, True)
+                return
+            if self._foreground() != self._borrower:
+                os.kill(0, number)  # the job is in the background; this returns after "fg"
+            self._loop.call_later(RETRY_SECONDS, self._pass_on, signal.SIGCONT, True)
+        elif self._foreground() == pid and number == signal.SIGTSTP:
+            self._suspend(0, number)
+        else:
+            self._hand_over(pid, os.getpgrp())  # or nobody would hear the keys
+
+    def ended(self, pid: int, status: int) -> None:
+        """Take the terminal back; tell the rest of the job, such as a calling script, of a Ctrl-C that it missed."""
+        if pid and pid == self._borrower:
+            self._borrower = 0
+            if self._hand_over(pid, os.getpgrp()) and status == -signal.SIGINT:
+                handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
+                os.kill(0, signal.SIGINT)
+                signal.signal(signal.SIGINT, handler)
+                self._on_stop(signal.SIGINT)
+
+    def _suspend(self, target: int, number: int) -> None:
+        """Suspend the programs and kvctl, or with target 0 its whole job; continue the programs when kvctl goes on."""
+        self._pass_on(number, True)
+        self._hand_over(self._borrower, os.getpgrp())
+        handler = signal.signal(number, signal.SIG_DFL)
+        os.kill(target, number)
+        signal.signal(number, handler)
+        if target == 0:  # otherwise the report of the suspension is still to come, and would look like another Ctrl-Z
+            self._lend(self._borrower)
+        self._pass_on(signal.SIGCONT, True)
+
+    def _lend(self, pid: int) -> bool:
+        """Give the terminal to a program if kvctl has it; return whether the program has it now."""
+        if self._foreground() != pid and not self._hand_over(os.getpgrp(), pid):
+            return False
+        self._borrower = pid
+        return True
+
+    def _foreground(self) -> int | None:
+        try:
+            return None if self._terminal is None else os.tcgetpgrp(self._terminal)
+        except OSError:  # hung up
+            return None
+
+    def _hand_over(self, giver: int, taker: int) -> bool:
+        """Move the terminal from one group to another; return whether that happened."""
+        if self._terminal is None or self._foreground() != giver:
+            return False
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+        try:
+            os.tcsetpgrp(self._terminal, taker)
+        except OSError:  # the group has ended
+            return False
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return True

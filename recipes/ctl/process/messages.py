@@ -1,0 +1,39 @@
+"""What kvctl and its watchdog tell each other: tuples of a kind, the program's number, and values.
+
+Orders, to the watchdog::
+
+    "start", number, arguments, environ, deadline, ttl, kill_after, leaves_children     with three file descriptors
+    "extend", number, deadline
+    "signal", number, signal, to_group
+    "stop", number
+
+Reports, from the watchdog::
+
+    "started", number, pid
+    "failed", number, errno
+    "suspended", number, signal
+    "ended", number, status, expired
+"""
+
+from __future__ import annotations
+
+import marshal
+
+Message = tuple[object, ...]
+
+LENGTH_BYTES = 4
+
+
+def encode(message: Message) -> bytes:
+    """Return a message as bytes. Both ends are the same Python, and ``marshal`` needs no time to load."""
+    body = marshal.dumps(message)  # type: ignore[arg-type]
+    return len(body).to_bytes(LENGTH_BYTES) + body
+
+
+def take_messages(received: bytearray) -> list[Message]:
+    """Return the complete messages in a buffer, and remove them from it."""
+    messages = []
+    while len(received) >= (end := LENGTH_BYTES + int.from_bytes(received[:LENGTH_BYTES])):
+        messages.append(marshal.loads(received[LENGTH_BYTES:end]))
+        del received[:end]
+    return messages

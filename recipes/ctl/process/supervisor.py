@@ -1,0 +1,269 @@
+"""What a command runs its programs with: starts, signals, and the reports of the watchdog."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Self, TypedDict, TypeVar, Unpack
+
+from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.process.child import EXIT_BY_SIGNAL, EXIT_KVCTL_FAILED, Child, ProgramExit, ProgramStartError
+from recipes.ctl.process.job_control import JobControl
+from recipes.ctl.process.messages import Message
+from recipes.ctl.process.posix import ProcessTree, WatchdogLink
+from recipes.ctl.process.streams import OutputRelay, descriptor_of, input_from
+
+if TYPE_CHECKING:
+    from recipes.held import Held
+
+T = TypeVar("T")
+
+KILL_AFTER_SECONDS = 30.0
+"""How long a program has between SIGTERM and SIGKILL, unless its lease ends sooner."""
+
+
+class ProgramOptions(TypedDict, total=False):
+    """How a program is run.
+
+    Attributes:
+        environ: Variables beside kvctl's own.
+        stdin: Its input; kvctl's own if not given.
+        held: What it may not outlive. The program finds the token in ``KVCTL_FENCING_TOKEN``.
+        tail_bytes: How much of the end of its output is kept.
+        kill_after: Seconds between SIGTERM and SIGKILL.
+        quiet: It is a helper, such as a check: kvctl's signals are not for it, and its output goes only into the tail.
+        leaves_children: If it ends by itself, its children may go on.
+    """
+
+    environ: Mapping[str, str]
+    stdin: bytes
+    held: Held | None
+    tail_bytes: int
+    kill_after: float
+    quiet: bool
+    leaves_children: bool
+
+
+class StoppedBySignalError(CommandError):
+    """A signal ended the waiting."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(EXIT_BY_SIGNAL + number, None)
+
+
+class Supervisor:
+    """Runs programs and passes kvctl's signals on to them. When it is left, all of them are gone.
+
+    Args:
+        invocation: Gives the streams and the environment.
+        drains: The first SIGTERM only sets ``stopping``: the command has something to do before it stops the programs.
+        link: A watchdog that was started ahead of time; by default one is started with the first program.
+
+    Attributes:
+        stopping: Set when kvctl is to end. No program begins after that.
+        stop_signal: The last signal that said so.
+    """
+
+    def __init__(self, invocation: Invocation, *, drains: bool = False, link: WatchdogLink | None = None) -> None:
+        self.stopping = asyncio.Event()
+        self.stop_signal = 0
+        self._invocation = invocation
+        self._environ = _encoded(invocation.environ)
+        self._drains = drains
+        self._link = link
+        self._listener: threading.Thread | None = None
+        self._children: dict[int, Child] = {}
+        self._numbers = itertools.count()
+        self._failure: CommandError | None = None
+
+    async def __aenter__(self) -> Self:
+        self._job = JobControl(self._pass_on, self._asked_to_stop)
+        return self
+
+    async def __aexit__(self, *failure: object) -> None:
+        self.stopping.set()
+        try:
+            await asyncio.gather(*(child.close() for child in self._children.values()), return_exceptions=True)
+        finally:
+            self._job.close()
+            if self._link is not None:
+                self._link.dismiss()
+                if self._listener is not None:
+                    self._listener.join()
+                self._link.close()
+        if self._failure is not None:
+            raise self._failure
+
+    async def run(self, arguments: Sequence[str], **options: Unpack[ProgramOptions]) -> ProgramExit:
+        """Run a program and return how it ended. A cancellation stops it, and takes effect when it is gone.
+
+        Raises:
+            CommandError: as :meth:`start`.
+        """
+        child = await self.start(arguments, **options)
+        try:
+            return await child.wait()
+        finally:
+            await child.close()
+
+    async def start(self, arguments: Sequence[str], **options: Unpack[ProgramOptions]) -> Child:
+        """Start a program, without a shell, and return it.
+
+        Raises:
+            ProgramStartError: it is missing or cannot be executed.
+            CommandError: the watchdog died, or the system has no processes or descriptors left.
+        """
+        if self._failure is not None:
+            raise self._failure
+        number, output = next(self._numbers), OutputRelay(options.get("tail_bytes", 0))
+        child = Child(arguments[0], number, self._send, options.get("held"), output)
+        child.quiet = options.get("quiet", False)
+        if self.stopping.is_set() and not child.quiet:
+            child.stopped = True
+            child.finish(-signal.SIGTERM)
+            return child
+        words, environ = self._command_line(arguments, options)
+        ending = float(options.get("kill_after", KILL_AFTER_SECONDS)), options.get("leaves_children", False)
+        try:
+            with ExitStack() as opened:
+                streams = self._streams(options, output, opened)
+                child.interactive = os.isatty(streams[0]) and os.isatty(streams[1])
+                self._send(("start", number, words, environ, *child.lease(), *ending), streams)
+        except OSError as error:
+            raise CommandError(EXIT_KVCTL_FAILED, f"cannot start {child.name!r}: {error}") from None
+        self._children[number] = child
+        child.follow_lease()
+        try:
+            await child.begun.wait()
+        except asyncio.CancelledError:
+            await child.close()
+            raise
+        if not child.pid:
+            await child.wait()  # raises the reason
+        return child
+
+    async def unless_stopped(self, step: Awaitable[T]) -> T:
+        """Return the result of a step, which is cancelled if kvctl is to end.
+
+        Raises:
+            StoppedBySignalError: it was.
+        """
+        task = asyncio.ensure_future(step)
+        await first_of(task, self.stopping.wait())
+        if task.cancelled():
+            raise StoppedBySignalError(self.stop_signal)
+        return task.result()
+
+    def _command_line(
+        self, arguments: Sequence[str], options: ProgramOptions
+    ) -> tuple[list[bytes], dict[bytes, bytes]]:
+        """Return arguments and environment as the system takes them."""
+        words = [os.fsencode(word) for word in arguments]
+        added = _encoded(options.get("environ", {}))
+        if (held := options.get("held")) is not None:
+            added[b"KVCTL_FENCING_TOKEN"] = b"%d" % held.fencing_token
+        if not words[0]:
+            raise ProgramStartError("", errno.ENOENT)
+        if b"\0" in b"".join((*words, *added, *added.values())) or any(b"=" in name for name in added):
+            raise ProgramStartError(arguments[0], errno.EINVAL)
+        return words, self._environ | added
+
+    def _streams(self, options: ProgramOptions, output: OutputRelay, opened: ExitStack) -> tuple[int, int, int]:
+        """Return the descriptors of a program's input, output and error output."""
+        invocation, quiet = self._invocation, options.get("quiet", False)
+        stdin = None if quiet or "stdin" in options else descriptor_of(invocation.stdin)
+        if stdin is None:
+            stdin = input_from(options.get("stdin", b""), opened)
+        stdout = output.output_to(None if quiet else invocation.stdout, opened)
+        return stdin, stdout, stdout if quiet else output.output_to(invocation.stderr, opened)
+
+    # signals
+
+    def _programs(self) -> list[Child]:
+        return [child for child in self._children.values() if not child.quiet]
+
+    def _pass_on(self, number: int, to_group: bool) -> bool:
+        programs = self._programs()
+        for child in programs:
+            child.send_signal(number, to_group)
+        return bool(programs)
+
+    def _asked_to_stop(self, number: int) -> None:
+        for child in self._programs():
+            if number == signal.SIGINT:  # no KILL follows: to many programs Ctrl-C means less than "end"
+                child.stopped = True
+                child.send_signal(number, to_group=True)
+            elif not self._drains or self.stopping.is_set():
+                child.stop()
+        self.stop_signal = number
+        self.stopping.set()
+
+    # the watchdog
+
+    def _send(self, order: Message, descriptors: tuple[int, ...] = ()) -> None:
+        if self._link is None:
+            self._link = WatchdogLink()
+        if self._listener is None:
+            arguments = (self._link, asyncio.get_running_loop().call_soon_threadsafe)
+            self._listener = threading.Thread(target=self._listen, args=arguments, name="kvctl-watchdog", daemon=True)
+            self._listener.start()
+        self._link.send(order, descriptors)
+
+    def _listen(self, link: WatchdogLink, on_loop: Callable[..., object]) -> None:
+        while (reports := link.receive()) is not None:
+            for report in reports:
+                on_loop(self._take, report)
+        on_loop(self._watchdog_ended)
+
+    def _take(self, report: Message) -> None:
+        match report:
+            case "started", int(number), int(pid):
+                child = self._children[number]
+                child.pid = pid
+                self._job.started(pid, child.interactive)
+                child.begun.set()
+            case "failed", int(number), int(reason):
+                child = self._children.pop(number)
+                child.finish(ProgramStartError(child.name, reason))
+            case "suspended", int(number), int(cause) if not self._children[number].quiet:
+                self._job.suspended(self._children[number].pid, cause)
+            case "ended", int(number), int() | None as reported, bool(expired):
+                child = self._children.pop(number)
+                status = -signal.SIGTERM if reported is None else reported
+                self._job.ended(child.pid, 0 if child.stopped else status)
+                child.finish(status, expired)
+
+    def _watchdog_ended(self) -> None:
+        self._failure = CommandError(EXIT_KVCTL_FAILED, "the watchdog process died, so its programs were killed")
+        while self._children:
+            _, child = self._children.popitem()
+            if child.pid:
+                ProcessTree(child.pid).kill()
+                self._job.ended(child.pid, 0)
+            child.finish(self._failure)
+        self.stopping.set()
+
+
+async def first_of(*steps: Awaitable[object]) -> None:
+    """Wait until one of the steps is over, cancel the others and wait for them; raise what any of them raised."""
+    tasks = [asyncio.ensure_future(step) for step in steps]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
+
+
+def _encoded(environ: Mapping[str, str]) -> dict[bytes, bytes]:
+    return {os.fsencode(name): os.fsencode(value) for name, value in environ.items() if name}

@@ -1,0 +1,166 @@
+"""The watchdog: the process that starts kvctl's programs, and ends each before its lease can end.
+
+kvctl moves a program's deadline after each renewal. If that stops, for whatever reason::
+
+    last renewal ------------------ TERM ------ KILL --- the lease may end
+    0                               0.7         0.9      1 x ttl
+
+A renewal is due at a third of the ttl and tried on another server at half, so a change of leader costs no program its
+life. When kvctl is gone, TERM is sent at once. Nothing here may block, or import what takes long to load.
+"""
+
+from __future__ import annotations
+
+import os
+
+from recipes.ctl.process.messages import Message
+from recipes.ctl.process.posix import ProcessTree, SupervisorLink, changed_children, shared_time
+
+NEVER = float("inf")
+
+TERM_SHARE = 0.3
+"""The share of the ttl that is left when a program is asked to end."""
+
+KILL_SHARE = 0.1
+"""The share of the ttl that is left when it is killed: time for a busy machine to carry that out."""
+
+LINGER_SECONDS = 0.5
+"""How long children may outlive a program that ended by itself: a ``tee`` has its last lines to write."""
+
+UNDEAD_SECONDS = 2.0
+"""How long killed children are waited for; what is left then is a zombie that its parent does not reap."""
+
+POLL_SECONDS = 0.02
+"""How often children that outlive their program are looked for: their end is not always told."""
+
+SLEEP_SECONDS_MAX = 0.5
+"""The longest wait: timeouts stand still while the machine sleeps, and leases do not."""
+
+
+class Ward:
+    """One program in the watchdog's care.
+
+    Attributes:
+        deadline: When its lease may end.
+        status: Its exit status once it has one, negative for a signal.
+        expired: Whether the deadline came too close while it ran.
+    """
+
+    def __init__(self, tree: ProcessTree, deadline: float, ttl: float, kill_after: float, leaves_children: bool):
+        self.tree = tree
+        self.deadline = deadline
+        self.status: int | None = None
+        self.expired = False
+        self._ttl = ttl
+        self._kill_after = kill_after
+        self._leaves_children = leaves_children
+        self._stop_at = NEVER
+        self._terminated_at = NEVER
+        self._killed_at = NEVER
+
+    def stop(self, moment: float) -> None:
+        """Have it asked to end, at that moment at the latest."""
+        self._stop_at = min(self._stop_at, moment)
+
+    def exited(self, status: int, now: float) -> None:
+        """Take note that the program's own process has ended."""
+        self.status = status
+        self.stop(now + LINGER_SECONDS)
+
+    def is_over(self, now: float) -> bool:
+        """Return whether nothing is left to wait for."""
+        if self.status is None:
+            return False
+        was_ended = self._terminated_at < NEVER or self.status < 0
+        if self._leaves_children and not was_ended:
+            return True
+        return self.tree.is_gone(search=was_ended) or now >= self._killed_at + UNDEAD_SECONDS
+
+    def tick(self, now: float) -> float:
+        """Send the signals that are due; return when to look again."""
+        doubt_at = self.deadline - self._ttl * TERM_SHARE
+        self.expired |= now >= doubt_at and self.status is None
+        term_at = min(self._stop_at, doubt_at)
+        if now >= term_at and self._terminated_at == NEVER:  # once: many programs drop their work at a second TERM
+            self._terminated_at = now
+            self.tree.terminate()
+        kill_at = min(self._terminated_at + self._kill_after, self.deadline - self._ttl * KILL_SHARE)
+        if now >= kill_at:
+            self._killed_at = min(self._killed_at, now)
+            self.tree.kill()
+        poll_at = NEVER if self.status is None else now + POLL_SECONDS
+        return min(moment for moment in (term_at, kill_at, poll_at) if moment > now)
+
+
+class Watchdog:
+    """Carries out kvctl's orders, and reports what becomes of the programs."""
+
+    def __init__(self, link: SupervisorLink) -> None:
+        self._link = link
+        self._wards: dict[int, Ward] = {}
+        self._starts = 0
+
+    def run(self) -> None:
+        """Serve until kvctl and all programs are gone."""
+        wake_at = NEVER
+        while self._link.is_open or self._wards:
+            for order in self._link.wait(max(0.0, min(wake_at - shared_time(), SLEEP_SECONDS_MAX))):
+                self._obey(order)
+            self._reap()
+            wake_at = NEVER
+            for number, ward in list(self._wards.items()):
+                now = shared_time()
+                ward.tree.owns_orphans = self._starts == 1
+                if not self._link.is_open:
+                    ward.stop(now)
+                if ward.is_over(now):
+                    del self._wards[number]
+                    self._link.report("ended", number, ward.status, ward.expired)
+                else:
+                    wake_at = min(wake_at, ward.tick(now))
+
+    def _obey(self, order: Message) -> None:
+        match order:
+            case "start", int(number), list(words), dict(environ), float(end), float(ttl), float(grace), bool(leaves):
+                if tree := self._start(number, words, environ, end - ttl * TERM_SHARE):
+                    self._wards[number] = Ward(tree, end, ttl, grace, leaves)
+            case "extend", int(number), float(deadline) if number in self._wards:
+                self._wards[number].deadline = deadline
+            case "signal", int(number), int(signal), bool(to_group) if number in self._wards:
+                if self._wards[number].status is None:
+                    self._wards[number].tree.send_signal(signal, to_group)
+            case "stop", int(number) if number in self._wards:
+                self._wards[number].stop(shared_time())
+
+    def _start(self, number: int, words: list[bytes], environ: dict[bytes, bytes], before: float) -> ProcessTree | None:
+        """Return the started program; None if that failed, or the order came too late."""
+        descriptors = self._link.take_descriptors()
+        try:
+            if shared_time() >= before:
+                self._link.report("ended", number, None, True)
+                return None
+            tree = ProcessTree.start(words, environ, descriptors)
+        except OSError as error:
+            self._link.report("failed", number, error.errno)
+            return None
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+        self._starts += 1
+        self._link.report("started", number, tree.pid)
+        return tree
+
+    def _reap(self) -> None:
+        for pid, status, signal in changed_children():
+            for number, ward in self._wards.items():
+                if ward.tree.pid != pid or ward.status is not None:
+                    continue
+                if status is None:
+                    self._link.report("suspended", number, signal)
+                else:
+                    ward.exited(status, shared_time())
+
+
+def main() -> None:
+    """Be the watchdog of the kvctl that started this process."""
+    Watchdog(SupervisorLink()).run()

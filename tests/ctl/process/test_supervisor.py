@@ -1,0 +1,188 @@
+"""Running programs: streams, exit codes, signals, descendants."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import pytest_asyncio
+
+from recipes.ctl.core.exits import CommandError
+from recipes.ctl.process.child import ProgramStartError
+from recipes.ctl.process.supervisor import Supervisor
+from recipes.session import LostEvent
+from tests.ctl.process.host import HOST, supervisor_on
+from tests.ctl.process.launching import end_of, launched, line_of
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+
+class Output(io.BytesIO):
+    async def pids(self, count: int) -> list[int]:
+        while self.getvalue().count(b"\n") < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        return [int(word) for word in self.getvalue().split()]
+
+
+@pytest.fixture
+def out() -> Output:
+    return Output()
+
+
+@pytest_asyncio.fixture
+async def programs(out: Output) -> AsyncIterator[Supervisor]:
+    async with supervisor_on((io.BytesIO(), out, io.BytesIO())) as supervisor:
+        yield supervisor
+
+
+def alive(pids: list[int]) -> list[int]:
+    return [pid for pid in pids if Path(f"/proc/{pid}").exists()]
+
+
+def hold(remaining: float) -> SimpleNamespace:
+    session = SimpleNamespace(ttl=2, remaining=remaining)
+    return SimpleNamespace(session=session, lost=LostEvent(lambda: False), fencing_token=7)
+
+
+async def test_many_programs_at_a_time_have_each_their_own_input_and_code(programs: Supervisor) -> None:
+    runs = [
+        programs.run(["sh", "-c", "cat; exit $N"], stdin=b"%d" % n, environ={"N": str(n)}, tail_bytes=9)
+        for n in range(100)
+    ]
+    assert [(end.code, end.tail) for end in await asyncio.gather(*runs)] == [(n, b"%d" % n) for n in range(100)]
+
+
+async def test_a_large_binary_input_arrives_whole_or_is_ignored(programs: Supervisor, out: Output) -> None:
+    item = os.urandom(1 << 20)
+    assert [(await programs.run([name], stdin=item)).code for name in ("cat", "true")] == [0, 0]
+    assert out.getvalue() == item
+
+
+async def test_of_a_flood_only_the_tail_is_kept(programs: Supervisor, out: Output) -> None:
+    ended = await programs.run(["sh", "-c", "yes | head -c 50000000; echo end >&2"], tail_bytes=6, quiet=True)
+    assert (ended.code, ended.tail, out.getvalue()) == (0, b"y\nend\n", b"")
+
+
+async def test_a_program_inherits_no_blocked_signals_and_no_descriptors(programs: Supervisor, out: Output) -> None:
+    await programs.run(["grep", "SigBlk", "/proc/self/status"])
+    assert int(out.getvalue().split()[1], 16) == 0
+    listed = await programs.run(["ls", "-l", "/proc/self/fd/"], tail_bytes=9999)
+    assert listed.tail.count(b"memfd:stdin") == 1
+    assert (await programs.run(["sh", "-c", "kill -PIPE $$"])).code == 128 + signal.SIGPIPE
+
+
+@pytest.mark.parametrize(
+    ("text", "mode", "code", "said"),
+    [
+        (None, 0, 127, "no such file or directory$"),
+        (b"#!/bin/sh\n", 0o644, 126, "permission denied"),
+        (b"#!/bin/sh\r\n", 0o755, 127, "without BOM or CR"),
+        (b"\xef\xbb\xbf#!/bin/sh\n", 0o755, 126, "without BOM or CR"),
+    ],
+)
+async def test_a_program_that_cannot_start_has_a_shells_code(
+    programs: Supervisor, tmp_path: Path, text: bytes | None, mode: int, code: int, said: str
+) -> None:
+    script = tmp_path / "script"
+    if text is not None:
+        script.write_bytes(text)
+        script.chmod(mode)
+    with pytest.raises(ProgramStartError, match=said) as raised:
+        await programs.run([str(script)])
+    assert raised.value.code == code
+
+
+@pytest.mark.parametrize("environ", [{"A": "\0"}, {"A=B": ""}, {"A": "x" * 3_000_000}, {"PATH": "/nowhere"}])
+async def test_an_impossible_environment_fails_that_program_only(programs: Supervisor, environ: dict[str, str]) -> None:
+    with pytest.raises(ProgramStartError):
+        await programs.run(["true"], environ=environ)
+    assert (await programs.run(["true"])).code == 0
+
+
+@pytest.mark.parametrize(("child", "alone"), [("{} &", False), ("setsid {} &", False), ("(setsid {} &);", True)])
+async def test_a_cancellation_ends_descendants_that_ignore_sigterm(
+    programs: Supervisor, out: Output, child: str, alone: bool
+) -> None:
+    other = None if alone else await programs.start(["sleep", "200"])
+    script = child.format("""sh -c 'trap "" TERM; echo $$; exec sleep 200'""") + " echo $$; sleep 200"
+    running = asyncio.create_task(programs.run(["sh", "-c", script], kill_after=0.1))
+    pids = await out.pids(2)
+    running.cancel()
+    await asyncio.wait([running])
+    assert not alive(pids)
+    assert other is None or alive([other.pid])
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+async def test_children_end_with_their_program_unless_they_are_left(
+    programs: Supervisor, out: Output, leaves: bool
+) -> None:
+    await programs.run(["sh", "-c", "sleep 200 >&- 2>&- & echo $!"], leaves_children=leaves)
+    left = alive(await out.pids(1))
+    for pid in left:
+        os.kill(pid, signal.SIGKILL)
+    assert bool(left) == leaves
+
+
+@pytest.mark.parametrize("how", ["lost", "not renewed"])
+async def test_a_program_that_loses_its_hold_has_not_succeeded(programs: Supervisor, out: Output, how: str) -> None:
+    held = hold(200)
+    script = 'trap "exit 0" TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.05; done'
+    child = await programs.start(["sh", "-c", script], held=held)
+    assert await out.pids(1) == [7]
+    if how == "lost":
+        held.lost.set()
+    else:
+        held.session.ttl, held.session.remaining = 200, 0.5
+    assert (await child.wait()).lost
+
+
+async def test_nothing_begins_too_late(programs: Supervisor, out: Output) -> None:
+    assert (await programs.run(["echo", "ran"], held=hold(0.1))).lost
+    programs.stopping.set()
+    assert (await programs.run(["echo", "ran"])).stopped
+    assert out.getvalue() == b""
+
+
+async def test_without_its_watchdog_the_command_fails(out: Output) -> None:
+    with pytest.raises(CommandError, match="watchdog process died") as raised:
+        async with supervisor_on((io.BytesIO(), out, out)) as programs:
+            child = await programs.start(["sh", "-c", "echo $PPID; sleep 200"])
+            os.kill((await out.pids(1))[0], signal.SIGKILL)
+            await child.wait()
+    assert raised.value.code == 125
+
+
+async def test_signals_are_passed_on() -> None:
+    numbers = [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGINT, signal.SIGTERM]
+    script = f"""import signal
+numbers = {[int(number) for number in numbers]}
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print("ready")
+for _ in numbers: print(int(signal.sigwait(numbers)))
+raise SystemExit(3)"""
+    async with launched("env", "--default-signal", *HOST, sys.executable, "-uSc", script) as host:
+        await line_of(host)
+        for number in numbers:
+            host.send_signal(number)
+            assert int(await line_of(host)) == number
+        assert await end_of(host) == (3, "", "")
+
+
+async def test_nohup_reaches_the_program() -> None:
+    async with launched("nohup", *HOST, "sh", "-c", "kill -HUP $$; echo alive") as host:
+        assert await end_of(host) == (0, "alive\n", "")
+
+
+async def test_programs_end_when_the_whole_job_is_killed() -> None:
+    async with launched(*HOST, "sh", "-c", "sleep 200 & echo ready; wait") as host:
+        await line_of(host)
+        os.killpg(host.pid, signal.SIGKILL)
+        assert await end_of(host) == (-signal.SIGKILL, "", "")
