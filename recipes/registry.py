@@ -13,14 +13,14 @@ from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType
 
-from recipes._base.arguments import duration
+from recipes._base.arguments import duration, whole_number
 from recipes.balancing import Ejection, Strategy
 from recipes.client.client import Client
 from recipes.discovery import Discovery
 from recipes.formats import Format, FormatName, SkyDns, format_of
 from recipes.instance import Instance, Status
 from recipes.registration import ID_BYTES, Registration
-from recipes.registration.healthcheck import Check
+from recipes.registration.healthcheck import CHECK_FAILURES, Check
 from recipes.session import check_ttl
 
 
@@ -51,6 +51,7 @@ class Registry:
         ttl: int | timedelta = 10,
         check: Check | None = None,
         check_interval: float | timedelta | None = None,
+        check_failures: int = CHECK_FAILURES,
         wait: bool = True,
         drain: float | timedelta = 0.0,
     ) -> Registration:
@@ -74,6 +75,7 @@ class Registry:
                 only while that is so. The start does not wait for the first success, so the check may call the
                 program's own address.
             check_interval: Seconds between two checks, and the most that one may take; a third of ``ttl`` by default.
+            check_failures: How many checks fail in a row before the instance is taken out.
             wait: Whether entering waits until the servers have the record, and fails when none can be reached. With
                 False the program starts at once, and is registered as soon as that is possible.
             drain: Seconds for which the instance is marked as draining when it is left, before its record goes: so that
@@ -110,6 +112,7 @@ class Registry:
             wait=wait,
             drain=drain,
             has_random_id=instance_id is None,
+            check_failures=whole_number("check_failures", check_failures),
         )
 
     def discover(

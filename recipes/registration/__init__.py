@@ -44,7 +44,7 @@ from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.formats import Format, Native, SkyDns
 from recipes.instance import Instance, Status
-from recipes.registration.healthcheck import Check, HealthCheck
+from recipes.registration.healthcheck import CHECK_FAILURES, Check, HealthCheck
 from recipes.session import Session
 
 logger = logging.getLogger(__name__)
@@ -85,6 +85,7 @@ class Registration(Openable):
         wait: bool = True,
         drain: float = 0.0,
         has_random_id: bool = False,
+        check_failures: int = CHECK_FAILURES,
     ) -> None:
         self._client = client
         self._instance = instance
@@ -94,7 +95,9 @@ class Registration(Openable):
         self._wait = wait
         self._drain = drain
         self._check = (
-            None if check is None else HealthCheck(check, check_interval, f"registration of {instance}", self._touch)
+            None
+            if check is None
+            else HealthCheck(check, check_interval, f"registration of {instance}", self._touch, check_failures)
         )
         format.encode(instance, ttl)  # what the format cannot say is refused here, not later
         self._key = self._key_of(instance)

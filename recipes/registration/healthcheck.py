@@ -36,14 +36,16 @@ class HealthCheck:
         interval: Seconds between two checks, and the most that one may take.
         what: Whose health it is, for the log.
         on_change: Called on the loop when the verdict changes.
+        failures: How many checks have to fail in a row.
 
     Attributes:
         healthy: The verdict; false until the first success.
     """
 
-    def __init__(self, check: Check, interval: float, what: str, on_change: Callable[[], None]) -> None:
+    def __init__(self, check: Check, interval: float, what: str, on_change: Callable[[], None], failures: int) -> None:
         self._check = check_function("check", check)
         self._interval = interval
+        self._failures = failures
         self._what = what
         self._on_change = on_change
         self._has_passed = False
@@ -68,7 +70,7 @@ class HealthCheck:
             self._has_passed |= passed
             pause = self._interval if self._has_passed else min(self._interval, pause * 2)
             failures = 0 if passed else failures + 1
-            healthy = passed or (self.healthy and failures < CHECK_FAILURES)
+            healthy = passed or (self.healthy and failures < self._failures)
             if healthy is not self.healthy:
                 self.healthy = healthy
                 if healthy:

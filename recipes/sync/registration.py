@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import registration as source
+from recipes.registration.healthcheck import CHECK_FAILURES
 from recipes.sync.bridge import call, inner_client, run, working
 from recipes.sync.lifecycle import Openable
 
@@ -41,6 +42,7 @@ class Registration(Openable):
         wait: bool = True,
         drain: float = 0.0,
         has_random_id: bool = False,
+        check_failures: int = CHECK_FAILURES,
     ) -> None:
         self._inner = call(
             source.Registration,
@@ -53,6 +55,7 @@ class Registration(Openable):
             wait=wait,
             drain=drain,
             has_random_id=has_random_id,
+            check_failures=check_failures,
         )
 
     @property

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes import registry as source
 from recipes.instance import Status
+from recipes.registration.healthcheck import CHECK_FAILURES
 from recipes.sync.bridge import BlockingProxy, call, inner_client, working
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class Registry(BlockingProxy):
         ttl: int | timedelta = 10,
         check: Callable[[], bool] | None = None,
         check_interval: float | timedelta | None = None,
+        check_failures: int = CHECK_FAILURES,
         wait: bool = True,
         drain: float | timedelta = 0.0,
     ) -> Registration:
@@ -71,6 +73,7 @@ class Registry(BlockingProxy):
                 only while that is so. The start does not wait for the first success, so the check may call the
                 program's own address.
             check_interval: Seconds between two checks, and the most that one may take; a third of ``ttl`` by default.
+            check_failures: How many checks fail in a row before the instance is taken out.
             wait: Whether entering waits until the servers have the record, and fails when none can be reached. With
                 False the program starts at once, and is registered as soon as that is possible.
             drain: Seconds for which the instance is marked as draining when it is left, before its record goes: so that
@@ -97,6 +100,7 @@ class Registry(BlockingProxy):
                     ttl=ttl,
                     check=None if check is None else working(check),
                     check_interval=check_interval,
+                    check_failures=check_failures,
                     wait=wait,
                     drain=drain,
                 )
