@@ -7,6 +7,7 @@ they have passed; and ``owner=``, who this process is, written into keys for peo
 from __future__ import annotations
 
 import asyncio
+import getpass
 import math
 import os
 import socket
@@ -195,6 +196,15 @@ class TimeLimit:
             await self._limit.__aexit__(kind, error, traceback)
         except TimeoutError:  # only its own: the body's errors are not raised here
             raise self._error(self._sentence(f"{self._timeout:g} s")) from None
+
+
+def author() -> str:
+    """Return who runs this process: ``user@host``."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError, ImportError):  # a container without a passwd file, Windows without USERNAME
+        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
+    return f"{user}@{socket.gethostname()}"
 
 
 def default_owner() -> str:

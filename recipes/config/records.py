@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import getpass
-import os
-import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -211,15 +208,6 @@ def decode_staged(value: bytes, version: int) -> StagedRelease:
         str(record.get("why") or ""),
         _paths(record.get("secrets")),
     )
-
-
-def author() -> str:
-    """Return who runs this process: ``user@host``."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # a container without a passwd file, Windows without USERNAME
-        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
-    return f"{user}@{socket.gethostname()}"
 
 
 def _object(item: KeyValue) -> dict[str, object]:

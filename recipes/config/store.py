@@ -18,6 +18,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from kvserver.textfile import decode_text
+from recipes._base.arguments import author
 from recipes._base.models import Storable, to_value
 from recipes.client.safe_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
@@ -29,7 +30,6 @@ from recipes.config.records import (
     Audience,
     ConfigVersion,
     StagedRelease,
-    author,
     encode_entry,
     encode_staged,
 )

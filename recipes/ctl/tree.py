@@ -8,9 +8,17 @@ from __future__ import annotations
 
 from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands, undelete_command
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, Flag
 
 SECOND = 10**9
+
+_TURN_FLAGS = (
+    Flag("owner", "", "who holds it, for people who look (user, machine and process when not given)"),
+    Flag("try", False, "do not wait: exit code 75 if somebody else holds it"),
+    Flag("timeout", 0, "wait no longer than this: exit code 75 then (for ever when not given)", kind=DURATION),
+    Flag("keep-running", False, "let the command run on after a loss, as etcdctl does"),
+    KILL_AFTER,
+)
 
 GLOBAL_FLAGS = (
     Flag("endpoints", ["127.0.0.1:2379"], "gRPC endpoints", kind="stringSlice"),
@@ -606,7 +614,8 @@ def build(program: str = "kvctl") -> Command:
                 "recipes.ctl.etcdctl.lock:run",
                 flags=(
                     Flag("ttl", 10, "timeout for session"),
-                    Flag("stop-on-loss", False, "send SIGTERM to the command when the lock is lost, and fail"),
+                    Flag("stop-on-loss", False, "send the command one SIGTERM when the lock is lost, and never kill"),
+                    *_TURN_FLAGS,
                 ),
                 group=CONCURRENCY,
             ),
@@ -614,7 +623,12 @@ def build(program: str = "kvctl") -> Command:
                 "elect <election-name> [proposal]",
                 "Observes and participates in leader election",
                 "recipes.ctl.etcdctl.elect:run",
-                flags=(Flag("listen", False, "observation mode", short="l"),),
+                flags=(
+                    Flag("listen", False, "observation mode", short="l"),
+                    Flag("ttl", 60, "timeout for the leader's session"),
+                    *_TURN_FLAGS,
+                ),
+                long="Leads until a signal or while a command runs:\n\n$ kvctl elect NAME PROPOSAL -- ./job",
                 group=CONCURRENCY,
             ),
             _downgrade(),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from recipes._base.arguments import author
 from recipes.config.document import format_of
-from recipes.config.records import author
 from recipes.config.store import ConfigStore
 from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask

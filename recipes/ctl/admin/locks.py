@@ -5,8 +5,11 @@ What tells a lock from an election is only what people call it, so each command 
 
 from __future__ import annotations
 
+from recipes.client.client import Client
+from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import Json
 from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.locks import queues
 
@@ -21,6 +24,32 @@ def locks(invocation: Invocation) -> None:
 def elections(invocation: Invocation) -> None:
     """Print leaders and candidates."""
     _run(invocation, "election", "leads", "stands", "value")
+
+
+def release(invocation: Invocation) -> None:
+    """Say who holds a lock, and delete that holder's key. Its lease stays: it may keep other things too."""
+    name = one_name(invocation, "lock")
+    if name is None:  # "release" is a prefix like any other then
+        invocation.complain("to free a lock, name it: kvctl locks release NAME")
+        invocation.words.append("release")
+        locks(invocation)
+        return
+    token = invocation.flags.number("token")
+
+    async def free(client: Client) -> None:
+        found = {queue.name: queue.contenders for queue in await queues(client, f"{name}/")}
+        if name not in found:
+            hint = f"below it are {', '.join(found)}" if found else "see kvctl locks, and --namespace"
+            raise CommandError(EXIT_ERROR, f"nobody holds {name}; {hint}")
+        holder = found[name][0]
+        invocation.line(f"{name} is held by {holder.value or holder.key} (token {holder.token})")
+        invocation.stdout.flush()
+        wanted = token or holder.token
+        if not (await client.txn(when=[CreateRevision(holder.key) == wanted], then=[Delete(holder.key)])).succeeded:
+            raise CommandError(EXIT_ERROR, f"nobody holds {name} with token {wanted} now; nothing was released")
+        invocation.line("released")
+
+    connected(invocation, free)
 
 
 def _run(invocation: Invocation, what: str, first: str, others: str, value: str) -> None:

@@ -131,7 +131,15 @@ def recipe_commands() -> tuple[Command, ...]:
             "locks [prefix]",
             "Lists who holds and who waits for locks",
             "recipes.ctl.admin.locks:locks",
-            flags=(_NAMESPACE,),
+            shared=(_NAMESPACE,),
+            children=(
+                Command(
+                    "release <lock>",
+                    "Says who holds a lock and frees it; the next holder may begin before this one has stopped",
+                    "recipes.ctl.admin.locks:release",
+                    flags=(Flag("token", 0, "only if the holder has this token"),),
+                ),
+            ),
             long=_LOCKS_LONG,
             group=RECIPES,
         ),

@@ -66,6 +66,9 @@ class Flag:
         return quote(self.default) if isinstance(self.default, str) else str(self.default)
 
 
+KILL_AFTER = Flag("kill-after", 30 * 10**9, "how long a program has between SIGTERM and SIGKILL", kind=DURATION)
+
+
 class FlagSet:
     """The flags of one command line: declared ones, their values, and which were given."""
 

@@ -1,4 +1,4 @@
-"""``elect``: campaigns and leads until a signal, or tells who leads."""
+"""``elect``: campaigns and leads until a signal or while a program runs, or tells who leads."""
 
 from __future__ import annotations
 
@@ -7,32 +7,35 @@ from collections.abc import Iterator
 from kvserver.errors import CompactedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes.ctl.core.arguments import split_program
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.following import next_events
 from recipes.ctl.core.interrupts import Interrupts
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError, Client
-
-TTL_SECONDS = 60
-"""As etcdctl's."""
+from recipes.ctl.etcdctl.lock import owner_of, take_turn
 
 
 def run(invocation: Invocation) -> None:
     """Campaign with a proposal, or observe."""
-    listen = invocation.flags.on("listen")
-    count = len(invocation.words)
-    if count not in (1, 2):
+    listen, owner = invocation.flags.on("listen"), owner_of(invocation)
+    names, program = split_program(invocation)
+    if not names or (len(names) == len(program) == 1 and owner is None):  # as etcdctl reads it
+        if names:
+            invocation.complain(f"{program[0]!r} is taken for the proposal; to run it, give a proposal before the --")
+        names, program = invocation.words, []
+    if len(names) not in (1, 2):
         raise bad_args("elect takes one election name argument and an optional proposal argument")
     client = invocation.client()
-    if count == 1 and not listen:
+    campaigns = len(names) == 2 or owner is not None or bool(program)
+    if not campaigns and not listen:
         raise bad_args("no proposal argument but -l not set")
-    if count == 2 and listen:
+    if campaigns and listen:
         raise bad_args("proposal given but -l is set")
-    if not listen:
-        from recipes.ctl.core.session import holding
-
-        lost_text = "elect: session expired"
-        holding(invocation, invocation.args[1], TTL_SECONDS, lambda claim: claim.show_and_hold(invocation, lost_text))
+    if len(names) == 2 and owner is not None:
+        raise bad_args("--owner stands for the proposal: give one of them")
+    if campaigns:
+        take_turn(invocation, invocation.args[1] if len(names) == 2 else owner, program)
         return
     with Interrupts(client) as interrupts:
         try:

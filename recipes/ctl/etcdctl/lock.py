@@ -2,43 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
-import signal
+from contextlib import closing, nullcontext
 
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.arguments import seconds_of
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.session import Claim, holding
+from recipes.ctl.process.posix import WatchdogLink
 
 
 def run(invocation: Invocation) -> None:
     """Take the lock, then run the program or wait."""
+    flags, program = invocation.flags, invocation.words[1:]
     if not invocation.words:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
-    body = _run_program if len(invocation.words) > 1 else Claim.show_and_hold
-    holding(invocation, b"", invocation.flags.number("ttl"), lambda claim: body(claim, invocation))
+    if "stop-on-loss" in flags.given and not flags.on("stop-on-loss"):
+        flags.set("keep-running", "true")
+    if flags.on("stop-on-loss") and flags.on("keep-running"):
+        raise bad_args("--stop-on-loss and --keep-running contradict each other: give one, or none")
+    take_turn(invocation, owner_of(invocation), program, watched=not flags.on("stop-on-loss"))
 
 
-async def _run_program(claim: Claim, invocation: Invocation) -> None:
-    program = invocation.words[1:]
-    environ = {"ETCD_LOCK_KEY": os.fsdecode(claim.contender.key), "ETCD_LOCK_REV": str(claim.revision)}
-    try:
-        running = invocation.start_program(program, environ)
-    except OSError as error:
-        if "/" in program[0]:
-            text = f"fork/exec {program[0]}: {(error.strerror or str(error)).lower()}"
-        else:
-            text = f'exec: "{program[0]}": executable file not found in $PATH'
-        raise CommandError(EXIT_ERROR, text) from None
-    if invocation.flags.on("stop-on-loss"):
-        claim.session.lost.add_callback(running.terminate)
-        claim.contender.on_deleted(running.terminate)
-        if claim.session.lost.is_set():
-            running.terminate()
-    status = await asyncio.to_thread(running.wait)
-    if running.terminated:
-        raise CommandError(EXIT_ERROR, f"the lock was lost, so {program[0]} was stopped")
-    if status < 0:
-        raise CommandError(255, f"signal: {(signal.strsignal(-status) or str(-status)).lower()}")
-    if status:
-        raise CommandError(status, f"exit status {status}")
+def owner_of(invocation: Invocation) -> bytes | None:
+    """Return ``--owner``, None if it is not given."""
+    return raw(invocation.flags.text("owner")) if "owner" in invocation.flags.given else None
+
+
+def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *, watched: bool = True) -> None:
+    """Wait for the name that is the first argument, and use it."""
+    flags = invocation.flags
+    if flags.on("try") and "timeout" in flags.given:
+        raise bad_args("--try does not wait, and --timeout says how long to wait: give one")
+    for flag in ("timeout", "kill-after"):
+        seconds_of(invocation, flag)  # refused before the waiting
+    with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
+        from recipes.ctl.etcdctl.turn import Turn  # loads while the watchdog starts
+
+        Turn(invocation, value, program, link).take()

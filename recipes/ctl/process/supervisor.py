@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+TOKEN_VARIABLE = "KVCTL_FENCING_TOKEN"
+
 KILL_AFTER_SECONDS = 30.0
 """How long a program has between SIGTERM and SIGKILL, unless its lease ends sooner."""
 
@@ -168,7 +170,7 @@ class Supervisor:
         words = [os.fsencode(word) for word in arguments]
         added = _encoded(options.get("environ", {}))
         if (held := options.get("held")) is not None:
-            added[b"KVCTL_FENCING_TOKEN"] = b"%d" % held.fencing_token
+            added[TOKEN_VARIABLE.encode()] = b"%d" % held.fencing_token
         if not words[0]:
             raise ProgramStartError("", errno.ENOENT)
         if b"\0" in b"".join((*words, *added, *added.values())) or any(b"=" in name for name in added):

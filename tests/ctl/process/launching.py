@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
+from recipes.ctl.cli import main
 from tests.ctl.genuine import CLEAN_ENVIRON
 
 STEP_SECONDS = 60
+PATIENCE = ("--dial-timeout=30s", "--command-timeout=30s")
 
 
 @asynccontextmanager
@@ -30,8 +33,15 @@ async def launched(*command: str) -> AsyncIterator[Process]:
 
 def kvctl(endpoint: str, *words: str) -> AbstractAsyncContextManager[Process]:
     """Return kvctl as a process, with the patience that a busy machine needs."""
-    flags = (f"--endpoints={endpoint}", "--dial-timeout=30s", "--command-timeout=30s")
-    return launched(sys.executable, "-m", "recipes.ctl", *flags, *words)
+    return launched(sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, *words)
+
+
+async def kvctl_here(endpoint: str, *words: str) -> tuple[int, str, str]:
+    """Return exit code and both outputs of kvctl, run in this process."""
+    out, err = io.BytesIO(), io.BytesIO()
+    arguments = [f"--endpoints={endpoint}", *PATIENCE, *words]
+    code = await asyncio.to_thread(main, arguments, io.BytesIO(), out, err, CLEAN_ENVIRON)
+    return code, out.getvalue().decode(), err.getvalue().decode()
 
 
 async def line_of(process: Process) -> str:

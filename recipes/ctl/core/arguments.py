@@ -1,0 +1,33 @@
+"""Arguments and flags that several commands read alike."""
+
+from __future__ import annotations
+
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.invocation import Invocation
+
+
+def split_program(invocation: Invocation) -> tuple[list[str], list[str]]:
+    """Return the arguments before ``--``, and the program with its own behind it."""
+    arguments, words = invocation.arguments, invocation.words
+    behind = len(arguments) - arguments.index("--") - 1 if "--" in arguments else 0
+    cut = max(0, len(words) - behind)
+    return words[:cut], words[cut:]
+
+
+def seconds_of(invocation: Invocation, flag: str, *, zero: bool = True) -> float:
+    """Return a duration flag in seconds, or raise a ``CommandError`` if it is too small."""
+    seconds = invocation.flags.seconds(flag)
+    if seconds < 0 or not (seconds or zero):
+        raise bad_args(f"--{flag} {seconds:g}s: give {'0 or more' if zero else 'more than 0'}, such as 5s")
+    return seconds
+
+
+def pairs_of(invocation: Invocation, flag: str) -> dict[str, str]:
+    """Return a flag that lists ``name=value``, or raise a ``CommandError`` if it lists something else."""
+    pairs = {}
+    for text in invocation.flags.texts(flag):
+        name, equals, value = text.partition("=")
+        if not name or not equals:
+            raise bad_args(f"--{flag}={text}: give name=value")
+        pairs[name] = value
+    return pairs

@@ -1,0 +1,97 @@
+"""What ``lock`` and ``elect`` do beyond etcdctl's, and ``locks release``."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+
+import pytest
+
+from recipes import Client, Lock
+from tests.ctl.process.launching import complaint, end_of, kvctl, kvctl_here, line_of
+from tests.ctl.process.trials import FAULTS, trial
+
+pytestmark = pytest.mark.asyncio
+
+WITH_CHILD = ("--", "sh", "-c", "sleep 200 & echo $KVCTL_FENCING_TOKEN; wait")
+
+
+async def test_all_processes_are_gone_before_the_next_holder_begins(endpoint: str) -> None:
+    starting = asyncio.Lock()
+    control, *margins = await asyncio.gather(
+        trial(endpoint, "paused", 5, starting, "--keep-running"),
+        *(trial(endpoint, fault, 5, starting) for fault in FAULTS),
+    )
+    assert control is None, "the trial does not see an overlap"
+    assert None not in margins
+
+
+@pytest.mark.parametrize(("command", "what"), [("lock", "lock"), ("elect", "leadership")])
+async def test_a_release_names_the_holder_and_ends_its_program(endpoint: str, kv: Client, command: str, what: str):
+    async with kvctl(endpoint, command, "job", *WITH_CHILD) as holder:
+        token = await line_of(holder)
+        assert (await kvctl_here(endpoint, "locks", "release", "job", "--token=1"))[0] == 1
+        _, said, _ = await kvctl_here(endpoint, "locks", "release", "job")
+        owner = rf"\S+@{socket.gethostname()}:{holder.pid}"
+        assert re.fullmatch(rf"job is held by {owner} \(token {token}\)\nreleased\n", said)
+        assert await end_of(holder) == (1, "", f"Error: the {what} was lost, so sh was stopped\n")
+
+
+async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) -> None:
+    async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann") as holder:
+        key = await line_of(holder)
+        refused = await kvctl_here(endpoint, "locks", "release", "jobs")
+        assert refused == (1, "", "Error: nobody holds jobs; below it are jobs/a\n")
+        await kvctl_here(endpoint, "locks", "release", "jobs/a")
+        lost = f"Error: lock is no longer held: somebody deleted its key {key!r}\n"
+        assert await end_of(holder) == (1, "ann\n", lost)
+
+
+async def test_keep_running_only_warns(endpoint: str, kv: Client) -> None:
+    async with kvctl(endpoint, "lock", "job", "--keep-running", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; cat") as holder:
+        await kv.delete(await line_of(holder))
+        await complaint(holder, "runs on without it\n")
+        holder.stdin.close()
+        assert await end_of(holder) == (0, "", "")
+
+
+async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, kv: Client) -> None:
+    script = 'trap "echo ending; cat; exit 0" TERM; echo $ETCD_LOCK_KEY; while :; do sleep 0.05; done'
+    async with kvctl(endpoint, "lock", "job", "--", "sh", "-c", script) as holder:
+        key = await line_of(holder)
+        holder.terminate()
+        assert await line_of(holder) == "ending"
+        assert await kv.get(key) is not None
+        holder.stdin.close()
+        assert (await end_of(holder))[0] == 0
+        assert await kv.get(key) is None
+
+
+@pytest.mark.parametrize("command", ["lock", "elect"])
+@pytest.mark.parametrize("flag", ["--try", "--timeout=50ms", "--timeout=0"])
+async def test_giving_up_names_the_holder_and_leaves_no_key(endpoint: str, kv: Client, command: str, flag: str) -> None:
+    words = (command, "job", flag, "--", "echo", "ran")
+    async with Lock(kv, "job", owner="ann"):
+        assert await kvctl_here(endpoint, *words) == (75, "", "Error: job is held by ann\n")
+    assert await kvctl_here(endpoint, *words) == (0, "ran\n", "")
+
+
+async def test_one_word_behind_the_dashes_stays_a_proposal(endpoint: str, kv: Client) -> None:
+    async with kvctl(endpoint, "elect", "boss", "--", "true") as leader:
+        await line_of(leader)
+        assert await line_of(leader) == "true"
+        await complaint(leader, "is taken for the proposal")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "lock a --try --timeout=0",
+        "lock a --timeout=-1s",
+        "lock a --stop-on-loss --keep-running",
+        "elect a b --owner=c",
+    ],
+)
+async def test_contradictions_are_refused(endpoint: str, line: str) -> None:
+    assert (await kvctl_here(endpoint, *line.split()))[0] == 128
