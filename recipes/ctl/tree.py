@@ -9,6 +9,7 @@ from __future__ import annotations
 from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands, undelete_command
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, Flag
+from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
 
 SECOND = 10**9
 
@@ -556,7 +557,7 @@ def build(program: str = "kvctl") -> Command:
         program,
         "A simple command line client for etcd3." if program == "etcdctl" else "A command line client for etcd v3.",
         shared=GLOBAL_FLAGS,
-        groups=(KEYS, CLUSTER, CONCURRENCY, RECIPES, AUTHENTICATION, UTILITY),
+        groups=(KEYS, CLUSTER, CONCURRENCY, RECIPES, SIDECARS, AUTHENTICATION, UTILITY),
         children=(
             get_command(),
             put_command(),
@@ -638,6 +639,7 @@ def build(program: str = "kvctl") -> Command:
             _user(),
             _role(),
             *recipe_commands(),
+            *sidecar_commands(),
             Command(
                 "completion [bash|zsh|fish]",
                 "Generate completion script",

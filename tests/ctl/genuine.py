@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 from kvserver.node.core.membership import cluster_id_of, member_id_of
 from recipes.ctl.admin.tree import RECIPES
 from recipes.ctl.cli import main
+from recipes.ctl.sidecar.tree import SIDECARS
 from tests.support.etcd import newest
 
 START_SECONDS = 20.0
@@ -377,7 +378,7 @@ def comparable_help(text: str) -> str:
     if not found:
         return text
     text = usage.replace("kvctl", "etcdctl")
-    text = re.sub(r"\n" + RECIPES + r"\n(  .*\n)+", "", text)
+    text = re.sub(rf"\n({RECIPES}|{SIDECARS})\n(  .*\n)+", "", text)
     text = re.sub(r"\nExamples:\n(  .*\n)+", "", text)
     text = re.sub(r"\. Use `[^`]*` to see subcommands", "", text)
     text = re.sub(r"(?m)^  (make-mirror|completion|undelete) .*\n|^ +--(once|stop-on-loss|data-dir) .*\n", "", text)

@@ -130,7 +130,12 @@ class Command:
                 return child
             if name and child.name.startswith(name) and not self.run:  # else it may be an argument of this command
                 close.append(child)
+        if len(close) > 1:  # what abbreviates a command of etcdctl still does
+            close = [child for child in close if child._is_of_etcdctl()]
         return close[0] if len(close) == 1 else None
+
+    def _is_of_etcdctl(self) -> bool:
+        return ".etcdctl." in self.run or any(child._is_of_etcdctl() for child in self.children)
 
     def _unknown(self, name: str) -> str:
         text = f"unknown command {quote(name)} for {quote(self.path)}"

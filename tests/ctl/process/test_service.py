@@ -1,0 +1,139 @@
+"""``run`` and ``register``, with their checks."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from recipes import Cache, Client, Instance
+from recipes.formats import Native
+from recipes.testing import FaultProxy
+from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
+
+pytestmark = pytest.mark.asyncio
+
+RUN = ("run", "web", "--address=127.0.0.1", "--port=0", "--ttl=200")
+ECHO = ("--", "sh", "-c", "echo $PORT; exec cat")
+
+
+async def registered(kv: Client, *statuses: str) -> list[Instance]:
+    """Return the instances of "web" as soon as they have these statuses."""
+    found: list[Instance] = []
+
+    def fits(cache: Cache) -> bool:
+        found[:] = [Native().decode("web", key.rpartition("/")[2], item.value) for key, item in cache.items()]
+        return tuple(one.status for one in found) == statuses
+
+    async with Cache(kv, "services/web") as cache:
+        await cache.wait_for(fits, timeout=STEP_SECONDS)
+    return found
+
+
+async def test_instances_on_one_machine_are_registered_while_they_run(endpoint: str, kv: Client) -> None:
+    async with (
+        kvctl(endpoint, *RUN, *ECHO) as first,
+        kvctl(endpoint, "run", "web", "--port=80", "--tag=a,b", "--meta=zone=z", "--weight=2", *ECHO) as second,
+    ):
+        addresses = {f"127.0.0.1:{await line_of(each)}" for each in (first, second)}
+        assert {one.address for one in await registered(kv, "up", "up")} == addresses
+        first.stdin.close()
+        assert await end_of(first) == (0, "", "")
+        (left,) = await registered(kv, "up")
+        assert (left.tags, left.metadata, left.weight) == (("a", "b"), {"zone": "z"}, 2)
+        second.send_signal(signal.SIGINT)
+        assert (await end_of(second))[0] == -signal.SIGINT
+        await registered(kv)
+
+
+async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(endpoint: str, kv: Client) -> None:
+    async with kvctl(endpoint, *RUN, "--drain=1h", *ECHO) as run:
+        await line_of(run)
+        await registered(kv, "up")
+        run.terminate()
+        await registered(kv, "draining")
+        run.stdin.write(b"still here\n")
+        assert await line_of(run) == "still here"
+        run.terminate()
+        assert await end_of(run) == (143, "", "")
+        await registered(kv)
+
+
+async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint: str, kv: Client) -> None:
+    script = 'trap "" TERM; echo ready; sleep 200'
+    async with kvctl(endpoint, *RUN, "--drain=50ms", "--kill-after=50ms", "--", "sh", "-c", script) as run:
+        await line_of(run)
+        await registered(kv, "up")
+        run.terminate()
+        assert await end_of(run) == (137, "", "")
+
+
+async def test_the_program_needs_neither_servers_nor_its_lease(endpoint: str, kv: Client) -> None:
+    async with FaultProxy(endpoint) as proxy:
+        proxy.cut()
+        async with kvctl(proxy.endpoint, *RUN, "--id=one", *ECHO) as run:
+            await line_of(run)
+            proxy.restore()
+            await registered(kv, "up")
+            await kv.revoke_lease((await kv.get("services/web/one")).lease_id)
+            await registered(kv, "up")
+            run.stdin.close()
+            assert (await end_of(run))[0] == 0
+
+
+async def test_an_http_check_takes_out_and_brings_back(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    health = tmp_path / "health"
+    health.touch()
+    check = ("--check=http://127.0.0.1:{port}/health", "--check-interval=300ms", "--check-failures=1")
+    server = (sys.executable, "-m", "http.server", "{port}", "-b", "127.0.0.1", "-d", str(tmp_path))
+    async with kvctl(endpoint, *RUN, *check, "--", *server) as run:
+        await registered(kv, "up")
+        health.unlink()
+        await complaint(run, "--check does not pass: HTTP 404")
+        await registered(kv)
+        health.touch()
+        await registered(kv, "up")
+
+
+async def test_a_tcp_check_follows_something_that_runs_elsewhere(endpoint: str, kv: Client) -> None:
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        address = f"--address=127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with kvctl(endpoint, "register", "web", address, "--check=tcp", "--check-interval=100ms") as register:
+            await registered(kv, "up")
+            server.close()
+            await registered(kv)
+            register.terminate()
+            assert (await end_of(register))[0] == 0
+
+
+async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    check = (f"--check=test ! -e {tmp_path}/hang || sleep 200", "--check-interval=300ms", "--check-failures=1")
+    async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", *check) as register:
+        await registered(kv, "up")
+        (tmp_path / "hang").touch()
+        await complaint(register, "no answer in")
+        await registered(kv)
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "said"),
+    [
+        ("run web --port=1 -- false", 1, ""),
+        ("run web --port=1 -- notthere", 127, "cannot start 'notthere'"),
+        ("run web --port=1 true", 128, "after --"),
+        ("run web -- true", 128, "say where"),
+        ("run web --port=70000 -- true", 128, "up to 65535"),
+        ("run web --port=1 --address=a:1 -- true", 128, "host alone"),
+        ("run web --port=1 --check=localhost:1/health -- true", 128, "give http://"),
+        ("run web --port=1 --check-failures=0 -- true", 128, "check_failures"),
+        ("register web --address=a --check=tcp", 128, "tcp://HOST:PORT"),
+        ("register web --port=1 --meta=a", 128, "name=value"),
+    ],
+)
+async def test_failures_leave_nothing_behind(endpoint: str, kv: Client, line: str, code: int, said: str) -> None:
+    ended, out, err = await kvctl_here(endpoint, *line.split())
+    assert (ended, out, said in err) == (code, "", True), err
+    await registered(kv)
