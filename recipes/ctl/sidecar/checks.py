@@ -93,7 +93,11 @@ async def _request(url: str, seconds: float) -> str:
     async def fetch() -> str:
         try:
             await AsyncHTTPClient().fetch(
-                url, request_timeout=seconds, follow_redirects=False, user_agent="kvctl", streaming_callback=len
+                url,
+                request_timeout=seconds,
+                follow_redirects=False,
+                user_agent="kvctl",
+                streaming_callback=lambda _: None,
             )
         except (HTTPClientError, HTTPInputError, OSError) as error:
             return str(error) or type(error).__name__
