@@ -16,16 +16,29 @@ import pytest
 
 from tests import CACHE
 
+SOURCES = {
+    "go": "Go 1.26 or newer, from https://go.dev/dl",
+    "micromamba": "see https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html",
+}
+
+
+def require(*names: str) -> None:
+    """End the command unless these programs are at hand, and say how to get the missing ones."""
+    missing = [f"this needs `{name}` on the PATH: {SOURCES[name]}" for name in names if shutil.which(name) is None]
+    if missing:
+        raise SystemExit("\n".join(missing))
+
 
 def place(name: str) -> Path:
     """Return where the program of the folder ``name`` is once it is built from the sources as they are."""
     folder = Path(__file__).parent / name
-    sources = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(folder.iterdir()))).hexdigest()
+    files = sorted([*folder.glob("*.go"), *folder.glob("go.*")])
+    sources = hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
     return CACHE / f"{name}-{sources[:16]}"
 
 
 def build(name: str, go: str) -> None:
-    """Build a program.
+    """Build a program; of a folder with Go tests, the one that runs them.
 
     Raises:
         subprocess.CalledProcessError: the build failed.
@@ -33,7 +46,10 @@ def build(name: str, go: str) -> None:
     built = place(name)
     CACHE.mkdir(parents=True, exist_ok=True)
     fresh = built.with_suffix(f".{os.getpid()}")
-    subprocess.run([go, "build", "-o", str(fresh), "."], cwd=Path(__file__).parent / name, check=True)
+    folder = Path(__file__).parent / name
+    how = ["test", "-c", "-vet=off", "-ldflags=-w"] if any(folder.glob("*_test.go")) else ["build"]
+    print(f"Compiling {folder}; the first time takes minutes.", flush=True)
+    subprocess.run([go, *how, "-o", str(fresh), "."], cwd=folder, check=True)
     os.replace(fresh, built)
 
 
@@ -49,8 +65,5 @@ def program(name: str) -> str:
 
 
 if __name__ == "__main__":
-    found = shutil.which("go")
-    if found is None:
-        raise SystemExit("this needs Go: https://go.dev/dl")
-    if not place(sys.argv[1]).exists():
-        build(sys.argv[1], found)
+    require("go")
+    program(sys.argv[1])
