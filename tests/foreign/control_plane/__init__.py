@@ -1,0 +1,1 @@
+"""A whole control plane of Kubernetes, on kvserver and on genuine etcd."""
