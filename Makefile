@@ -40,7 +40,14 @@ $(MINIMUM)/.ready: pyproject.toml tests/minimum.py | $(BIN)/python
 test-minimum: $(MINIMUM)/.ready ## run the tests with the oldest packages that pyproject.toml allows
 	$(MINIMUM)/bin/python -m pytest -q
 
-test-kubernetes: $(VENV)/.dev ## run the storage layer of Kubernetes on the node; needs Go, and minutes to compile
+RUNS ?= 52
+JOBS ?= 2
+
+test-robustness: $(VENV)/.dev ## etcd's robustness checkers judge the node; needs Go: make test-robustness RUNS=300 JOBS=4
+	$(BIN)/python -m tests.foreign.robustness --runs $(RUNS) --jobs $(JOBS)
+
+test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
+	$(BIN)/python -m tests.foreign.control_plane
 	$(BIN)/python -m tests.foreign.build kubernetes
 	$(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
 
@@ -84,4 +91,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-minimum test-kubernetes test-guides lint docs pages bench-recipes bench sim proto proxies faces
+.PHONY: venv demo test test-minimum test-robustness test-kubernetes test-guides lint docs pages bench-recipes bench sim proto proxies faces
