@@ -266,6 +266,8 @@ class Formation:
     def _unfit(self, standings: Sequence[Standing]) -> str:
         """Return why the machines at the addresses cannot be the founders; empty if they can."""
         machines = [one.machine for one in standings]
+        if len(machines) != self._size:
+            return f"a cluster is founded by exactly {self._size} machines, and --join leads to {_named(machines)}"
         for machine, hindrance in [
             (self._machine, self._hindrance),
             *((one.machine, one.hindrance) for one in standings),
@@ -276,8 +278,6 @@ class Formation:
                     "it is lost: restore a backup with --initial-snapshot. To begin a new one, give all machines empty "
                     "data directories and a new token from 'kvserver token create'"
                 )
-        if len(machines) != self._size:
-            return f"a cluster is founded by exactly {self._size} machines, and --join leads to {_named(machines)}"
         if self._machine not in machines:
             return f"this machine is not in --join, and joins when {_named(machines)} have founded the cluster"
         if len({machine.name for machine in machines}) < len(machines):

@@ -162,8 +162,9 @@ class Membership:
         others = [member for member in self._members.values() if member is not known]
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
-        # Only a self-healing cluster adds a learner with a name. It may have the URL of the voter that it will replace.
-        if not urls.isdisjoint(newcomer.peerURLs) and not (newcomer.isLearner and newcomer.name):
+        if newcomer.isLearner and newcomer.name:
+            return  # a spare, judged by ``cluster.policy``: it may have the URL of the voter that it will replace
+        if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             learners = sum(member.is_learner for member in others)

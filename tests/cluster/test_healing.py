@@ -1,0 +1,180 @@
+"""Healing on whole members, with the product's own waits, in virtual time."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from kvserver import errors
+from kvserver.cluster.formation import Applicant
+from kvserver.cluster.healing import Healer
+from kvserver.errors import Code, KvError
+from kvserver.node.core import formats, leader_calls
+from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
+from tests.node.cluster import running
+from tests.node.shell import Shell, Ticket
+
+REPLACE_AFTER_SECONDS = 15
+
+
+class Tended:
+    """Three members with a healer each; it is their clock too."""
+
+    def __init__(self) -> None:
+        self.cluster, self.leader = running()
+        self.follower, self.victim = self.cluster.followers()
+        for shell in self.cluster.members.values():
+            for one in self.cluster.members:
+                shell.machine.membership.publish(one, f"m{one}", ())
+        self.now = 0.0
+        self.healers = {one: self._healer(shell) for one, shell in self.cluster.members.items()}
+        self.leader.engine.propose(formats.SETTINGS, formats.encode_settings({"token": "one"}), None, None)
+        self.wait(1)
+
+    def _healer(self, shell: Shell) -> Healer:
+        return Healer(shell.engine, self, replace_after_seconds=REPLACE_AFTER_SECONDS)
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def wait(self, seconds: int) -> None:
+        for _ in range(4 * seconds):
+            self.now += 0.25
+            self.cluster.tick()
+            for healer in self.healers.values():
+                healer.look()
+
+    def apply(self, applicant: Applicant) -> object:
+        ticket = Ticket(self.follower, applicant)
+        self.follower.engine.ask_leader(leader_calls.ADMIT, applicant.encode(), ticket)
+        self.cluster.see_through(ticket)
+        return ticket.result
+
+    def join(self, applicant: Applicant) -> Shell:
+        assert self.apply(applicant) == b""
+        self.cluster.changes = {"name": applicant.name}
+        return self.cluster.start(applicant.id)
+
+    def namesake(self) -> Applicant:
+        member = self.leader.machine.membership.get(self.victim.member_id)
+        assert member
+        return Applicant(9, member.name, member.peer_urls)
+
+    def report(self) -> ReportResponse:
+        ticket = Ticket(self.follower, "report")
+        self.follower.service.healing_report(ReportRequest(), ticket)
+        self.cluster.see_through(ticket)
+        return ReportResponse.FromString(ticket.result)
+
+    def resize(self, size: int) -> object:
+        ticket = Ticket(self.follower, "resize")
+        self.follower.service.resize(ResizeRequest(size=size), ticket)
+        self.cluster.see_through(ticket)
+        return ticket.result
+
+    @property
+    def voters(self) -> set[int]:
+        return set(self.leader.machine.conf_state.voters)
+
+
+def spare(number: int) -> Applicant:
+    return Applicant(number, f"spare{number}", (f"http://127.0.0.1:{number}",))
+
+
+def refusal(result: object, code: Code) -> str:
+    assert isinstance(result, KvError)
+    assert result.code == code
+    return result.message
+
+
+@pytest.fixture
+def tended() -> Tended:
+    return Tended()
+
+
+def test_an_empty_machine_takes_the_place_of_its_former_self(tended: Tended, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "kvserver.cluster")
+    new, old = tended.namesake(), tended.victim.member_id
+    tended.cluster.isolate(old)
+    tended.wait(9)
+    assert "silent for 10 s" in refusal(tended.apply(new), Code.UNAVAILABLE)
+    assert tended.report().silent_seconds == {old: 9}
+    tended.wait(1)
+    tended.join(new)
+    tended.wait(9)
+    assert tended.voters == {1, 2, 3}
+    assert f"the new {new.name} takes its place" in tended.report().waiting[0]
+    tended.wait(3)
+    assert tended.voters == {1, 2, 3, 9} - {old}
+    assert not tended.report().waiting
+    told = [text for name, level, text in caplog.record_tuples if "cluster.healing" in name and level == logging.INFO]
+    assert [text.split()[0] for text in told] == ["admitted", "removed", "promoted"]
+    counts = tended.healers[tended.leader.member_id].samples()["kvserver_cluster_decisions_total"]
+    assert {kind: count for (kind,), count in counts.items() if count} == {"admit": 1, "replace": 1, "promote": 1}
+    assert isinstance(tended.apply(Applicant(old, new.name, new.peer_urls)), errors.MemberNotFoundError)
+
+
+def test_the_name_of_a_living_member_is_refused_with_both_addresses(tended: Tended) -> None:
+    living = tended.namesake()
+    second = Applicant(9, living.name, ("http://127.0.0.1:9",))
+    refusal(tended.apply(second), Code.UNAVAILABLE)
+    tended.wait(3)
+    text = refusal(tended.apply(second), Code.ALREADY_EXISTS)
+    assert all(url in text for url in living.peer_urls + second.peer_urls)
+
+
+def test_a_member_that_asks_from_another_address_has_moved(tended: Tended) -> None:
+    moved = Applicant(tended.victim.member_id, tended.namesake().name, ("http://127.0.0.1:9",))
+    assert tended.apply(moved) == b""
+    assert tended.namesake().peer_urls == moved.peer_urls
+
+
+def test_spares_replace_one_of_three_in_an_hour(tended: Tended) -> None:
+    tended.join(spare(4))
+    tended.join(spare(5))
+    tended.cluster.isolate(tended.victim.member_id)
+    tended.wait(REPLACE_AFTER_SECONDS - 1)
+    assert tended.voters == {1, 2, 3}
+    tended.wait(3)
+    assert 4 in tended.voters
+    tended.cluster.isolate(4)
+    tended.wait(2 * REPLACE_AFTER_SECONDS)
+    assert 4 in tended.voters
+    assert "in an hour" in tended.report().waiting[0]
+    for _ in range(3600):  # an hour passes for the leader
+        tended.now += 1
+        tended.healers[tended.leader.member_id].report()
+    tended.wait(12)
+    assert tended.voters == {tended.leader.member_id, tended.follower.member_id, 5}
+
+
+def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
+    assert "must be odd" in refusal(tended.resize(4), Code.INVALID_ARGUMENT)
+    tended.join(spare(4))
+    tended.resize(5)
+    tended.wait(12)
+    assert tended.report().waiting == ["3 of 5 machines vote: start 1 more with --join"]
+    tended.join(spare(5))
+    tended.wait(12)
+    assert tended.voters == {1, 2, 3, 4, 5}
+    tended.resize(3)
+    tended.wait(2)
+    assert tended.voters == {1, 2, 3}
+
+
+def test_a_lost_majority_is_told(tended: Tended) -> None:
+    tended.cluster.isolate(tended.follower.member_id)
+    tended.wait(16)
+    assert "--force-new-cluster" in tended.report().waiting[0]
+
+
+def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
+    tended.leader.engine.propose(formats.SETTINGS, formats.encode_settings({"token": None, "size": None}), None, None)
+    assert "kvserver token create" in refusal(tended.resize(5), Code.FAILED_PRECONDITION)
+    assert tended.report() == ReportResponse()
+
+
+def test_a_leader_does_not_take_its_own_pause_for_silence(tended: Tended) -> None:
+    tended.now += 600
+    assert not tended.report().silent_seconds
