@@ -52,7 +52,7 @@ class UndoWriter:
                 result = await self._client.txn(
                     when=[ModRevision(step.old.key) == _seen(step) for step in steps],
                     then=[Put(step.old.key, step.old.value, lease=step.old.lease) for step in steps],
-                    otherwise=[Get(step.old.key, keys_only=True) for step in steps],
+                    otherwise=[Get(step.old.key) for step in steps],
                 )
             except ClientError as error:
                 await self._write_halves(steps, error)
@@ -65,6 +65,8 @@ class UndoWriter:
                 found = result.range(place).first
                 if (found.mod_revision if found else 0) == _seen(step):
                     unchanged.append(step)
+                elif found and found.value == step.old.value:  # by the last txn of an interrupted run, say
+                    self.written += 1
                 else:
                     self.missed.append(step.old.key)
             steps = unchanged

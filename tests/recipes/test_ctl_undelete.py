@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import doctest
 import io
 import json
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes import Client as AsyncClient
 from recipes._undo import losses, moments
 from recipes.ctl.cli import main
 from recipes.ctl.core import progress
@@ -139,12 +141,12 @@ def test_leases_and_newer_values_are_respected(folder: Folder, source: str, tmp_
 
 def test_what_happens_while_the_question_stands_is_not_overwritten(folder: Folder) -> None:
     folder.kv.put("leased", "", lease=(lease := folder.kv.grant_lease(600)))
-    revision = folder.put(a="1", b="2", c="3")
+    revision = folder.put(a="1", b="2", c="3", d="4")
     folder.wipe()
     folder.put(c="shown")
-    keyboard = Keyboard(lambda: (folder.put(a="theirs", c="theirs"), folder.kv.revoke_lease(lease)))
+    keyboard = Keyboard(lambda: (folder.put(a="theirs", c="theirs", d="4"), folder.kv.revoke_lease(lease)))
     assert "3 keys left alone" in folder.kvctl(f"undelete @ --rev {revision} --overwrite", 1, keyboard)
-    assert folder.state() == {"a": "theirs", "b": "2", "c": "theirs"}
+    assert folder.state() == {"a": "theirs", "b": "2", "c": "theirs", "d": "4"}
 
 
 def test_an_undo_shows_progress_and_goes_on_after_ctrl_c(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,14 +214,17 @@ def test_a_time_names_a_revision_on_kvserver_and_is_refused_on_etcd(folder: Fold
     if isinstance(server, GenuineEtcd):
         assert "keeps no times" in folder.kvctl("undelete @ --before 1s -y", 1)
         return
-    seen = b""
-    while f"As at revision {revision} ".encode() not in seen:  # until the member has noted it
-        time.sleep(0.1)
-        moment, screen = datetime.fromtimestamp(time.time() - 0.01, UTC).isoformat(), io.BytesIO()
-        main(
-            ["undelete", folder.prefix, "--before", moment, "--endpoints", folder.endpoint], screen, screen, screen, {}
-        )
-        seen = screen.getvalue()
+
+    async def moment_between_sightings() -> str:
+        async with AsyncClient(folder.endpoint, timeout=60) as kv:
+            while True:
+                first = (await moments.times_of(kv, [revision]))[revision].later.unix_ms
+                located = await moments.locate(kv, moment := (first + 2) / 1000)
+                if any(one.earlier.revision == revision and one.later != located.present for one in located.of_moment):
+                    return datetime.fromtimestamp(moment, UTC).isoformat()
+                await asyncio.sleep(0.1)
+
+    moment = asyncio.run(moment_between_sightings())
     folder.wipe()
     assert "in the future" in folder.kvctl("undelete @ --before '2999-01-01 12:00' -y", 1)
     assert "times begin with revision" in folder.kvctl("undelete @ --before 100h -y", 1)
