@@ -1,0 +1,72 @@
+"""Instances of services as other programs need them: with a host and a port."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from recipes.formats import ROOT, Native
+from recipes.instance import Status
+
+logger = logging.getLogger(__name__)
+
+_HOST = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
+_HOST_CHARACTERS = 253
+_PORTS = {"http": 80, "https": 443}
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """An instance that wants calls; the other attributes are those of :class:`~recipes.instance.Instance`.
+
+    Attributes:
+        host: The name or IP address in ``address``; empty if that has none, as the path of a socket.
+        port: The port in ``address``; 0 if that has none.
+    """
+
+    id: str
+    address: str
+    host: str
+    port: int
+    weight: float
+    tags: tuple[str, ...]
+    metadata: Mapping[str, str]
+    version: str
+
+    @property
+    def host_port(self) -> str:
+        """``host:port``, with an IPv6 address in brackets."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def service_of(key: str) -> str:
+    """Return the name of the service to which a registration's key belongs."""
+    return key.removeprefix(ROOT).partition("/")[0]
+
+
+def read_backend(key: str, value: bytes) -> Backend | None:
+    """Return what a registration says; None if the instance wants no calls, or the record cannot be read."""
+    service, _, instance_id = key.removeprefix(ROOT).partition("/")
+    try:
+        one = Native().decode(service, instance_id, value)
+    except (ValueError, TypeError) as error:
+        logger.warning("service %s: the record of %s is left out: %s", service, instance_id, error)
+        return None
+    if one.status is not Status.UP:
+        return None
+    return Backend(one.id, one.address, *_split(one.address), one.weight, one.tags, dict(one.metadata), one.version)
+
+
+def _split(address: str) -> tuple[str, int]:
+    """Return host and port of an address or URL. The host has no character that means something in a configuration."""
+    if "//" not in address:
+        address = f"//[{address}]" if address.count(":") > 1 and "[" not in address else f"//{address}"
+    try:
+        url = urlsplit(address)
+        host, port = url.hostname or "", url.port or _PORTS.get(url.scheme, 0)
+    except ValueError:
+        return "", 0
+    return (host, port) if len(host) <= _HOST_CHARACTERS and _HOST.fullmatch(host) else ("", 0)

@@ -1,0 +1,63 @@
+"""``dns``: a name server for the registered services.
+
+``zone`` says which records a name has, ``responder`` turns questions into answers, ``listener`` has the sockets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import AsyncExitStack
+
+from kvserver.supervisor import tell_ready
+from recipes.client.client import Client
+from recipes.console.options import parse_listen
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.sidecar.dns.listener import listening
+from recipes.ctl.sidecar.serving import require, until_stopped, when_reachable
+from recipes.ctl.sidecar.view import Selection, SteadyView
+from recipes.formats import ROOT
+
+_DOMAIN = re.compile(r"(?=.{1,128}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+
+
+def run(invocation: Invocation) -> None:
+    """Answer questions until a signal comes."""
+    require("dns", "dnspython", "dns")
+    from recipes.ctl.sidecar.dns.responder import DnsResponder
+    from recipes.ctl.sidecar.dns.zone import ServiceZone
+
+    flags = invocation.flags
+    if invocation.words:
+        raise bad_args("dns takes no arguments: --listen says where it listens, --domain for which names")
+    domain = flags.text("domain").strip(".").lower()
+    if not _DOMAIN.fullmatch(domain):
+        raise bad_args(f"--domain={flags.text('domain')}: give a short name of letters, digits, hyphens and dots")
+    ttl = flags.seconds("ttl")
+    if not 0 <= ttl < 2**31 or ttl % 1:
+        raise bad_args("--ttl: give whole seconds, such as 5s, or 0s for answers that nobody keeps")
+    try:
+        addresses = [parse_listen(text) for text in flags.texts("listen") or [""]]
+    except ValueError:
+        raise bad_args("--listen: give addresses with ports, such as 127.0.0.1:8600,[::1]:8600") from None
+    responder = DnsResponder(ServiceZone(domain, int(ttl)))
+
+    async def serve(client: Client) -> None:
+        async with AsyncExitStack() as stack:
+            places = []
+            for host, port in addresses:
+                try:
+                    places.append(await stack.enter_async_context(listening(host, port, responder.answer)))
+                except OSError as error:
+                    raise CommandError(EXIT_ERROR, f"cannot listen on {host}:{port}: {error.strerror}") from None
+            view = SteadyView(client, lambda changes, _: responder.update(changes))
+            stack.push_async_callback(view.close)
+            responder.update(await when_reachable(lambda: view.read(Selection(ROOT, True))))
+            invocation.line(f"Answering for *.service.{domain} at {', '.join(places)}")
+            invocation.stdout.flush()
+            tell_ready()
+            await asyncio.Future()
+
+    connected(invocation, lambda client: until_stopped(serve(client)))

@@ -1,0 +1,123 @@
+"""DNS over UDP and TCP (RFC 7766) on one port."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
+
+logger = logging.getLogger(__name__)
+
+CONNECTIONS_MAX = 256
+"""TCP connections of DNS clients; one more ends the oldest."""
+
+IDLE_SECONDS_MAX = 10.0
+"""How long a DNS client over TCP may take for its next question and the answer."""
+
+QUESTIONS_IN_A_ROW_MAX = 64
+"""DNS questions over UDP in one pass of the loop, which costs more than an answer."""
+
+_QUESTION_BYTES = 4096
+
+Respond = Callable[[bytes, bool], bytes | None]
+"""Returns the answer to a message, given whether that came over TCP."""
+
+
+@asynccontextmanager
+async def listening(host: str, port: int, respond: Respond) -> AsyncIterator[str]:
+    """Answer at an address during the body; yields it, with the port that was found for 0.
+
+    Raises:
+        OSError: the address cannot be had.
+    """
+    udp, tcp = _bind(host, port)
+    streams = _DnsStreams(respond)
+    loop = asyncio.get_running_loop()
+    transport, _ = await loop.create_datagram_endpoint(lambda: _DnsDatagrams(udp, respond), sock=udp)
+    server = await asyncio.start_server(streams.accept, sock=tcp)
+    try:
+        yield f"{f'[{host}]' if ':' in host else host}:{udp.getsockname()[1]}"
+    finally:
+        transport.close()
+        server.close()
+        await streams.close()
+
+
+def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+    """Return a UDP and a TCP socket with the same port."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    while True:
+        with ExitStack() as sockets:
+            udp = sockets.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            if family == socket.AF_INET6:
+                udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            udp.bind((host, port))
+            try:
+                tcp = socket.create_server(udp.getsockname(), family=family)
+            except OSError as error:
+                if port or error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                sockets.pop_all()
+                return udp, tcp
+
+
+class _DnsDatagrams(asyncio.DatagramProtocol):
+    """Answers the question that the loop hands over, and those that wait behind it. Hot: ``tests.bench.names``."""
+
+    def __init__(self, udp: socket.socket, respond: Respond) -> None:
+        self._udp = udp
+        self._respond = respond
+
+    def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+        udp, respond = self._udp, self._respond
+        try:
+            for left in reversed(range(QUESTIONS_IN_A_ROW_MAX)):
+                if answer := respond(data, False):
+                    udp.sendto(answer, addr)
+                if left:
+                    data, addr = udp.recvfrom(_QUESTION_BYTES)
+        except BlockingIOError:
+            return  # no question waits; or no answer can be sent now, and the client asks again
+        except OSError as error:
+            logger.debug("a DNS answer was not delivered: %r", error)
+
+
+class _DnsStreams:
+    """The TCP connections, oldest first."""
+
+    def __init__(self, respond: Respond) -> None:
+        self._respond = respond
+        self._tasks: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
+
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connected = [other for other in self._tasks if not other.is_closing()]
+        if len(connected) >= CONNECTIONS_MAX:
+            connected[0].transport.abort()
+        self._tasks[writer] = asyncio.create_task(self._serve(reader, writer))
+
+    async def close(self) -> None:
+        for writer in self._tasks:
+            writer.transport.abort()
+        await asyncio.gather(*self._tasks.values())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.transport.set_write_buffer_limits(0)  # so that nothing is unsent after drain()
+        try:
+            while True:
+                async with asyncio.timeout(IDLE_SECONDS_MAX):
+                    size = int.from_bytes(await reader.readexactly(2))
+                    answer = self._respond(await reader.readexactly(size), True)
+                    if answer is None:
+                        return
+                    writer.write(len(answer).to_bytes(2) + answer)
+                    await writer.drain()
+                await asyncio.sleep(0)  # others get their turn between the questions of one read
+        except (OSError, asyncio.IncompleteReadError) as error:
+            logger.debug("a DNS connection ended: %r", error)
+        finally:
+            writer.transport.abort()
+            del self._tasks[writer]

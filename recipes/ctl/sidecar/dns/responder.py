@@ -1,0 +1,160 @@
+"""From the bytes of a question to the bytes of its answer; no socket and no clock.
+
+dnspython parses and composes. That takes a hundred times as long as looking an answer up, so answers are kept until
+their service changes. Each use rotates the records, since most clients take the first one.
+"""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Sequence
+from itertools import accumulate, cycle
+
+import dns.exception
+import dns.message
+import dns.name
+import dns.opcode
+import dns.rrset
+from dns.flags import Flag
+from dns.opcode import Opcode
+from dns.rcode import Rcode
+from dns.rdata import Rdata
+from dns.rdataclass import RdataClass
+from dns.rdatatype import RdataType
+from dns.rdtypes.IN.SRV import SRV
+
+from recipes.ctl.sidecar.dns.zone import ServiceZone
+from recipes.ctl.sidecar.view import Changes
+
+UDP_BYTES_MAX = 8192
+"""The largest DNS answer over UDP, for a client that says by EDNS that it takes as much; haproxy's own limit."""
+
+KEPT_BYTES_MAX = 32 * 2**20
+"""When the kept DNS answers take more memory, all are dropped."""
+
+_PLAIN_UDP_BYTES = 512
+_TCP_BYTES = 65535
+_HEADER_BYTES = 12
+_TYPE_AND_CLASS_BYTES = 4
+_RECORD_BYTES = 12  # before its data: a pointer to the question's name, type, class, TTL and length
+_KEEPING_BYTES = 800  # what Python needs for a kept answer beside its bytes
+_OPCODE_AND_RD = 0x7900
+
+_Question = tuple[bool, bytes, bytes, bytes]
+"""Whether it came over TCP, its header without the id, its name in small letters, and the rest."""
+
+
+class _KeptAnswer:
+    """An answer in the parts between which id, name and the order of records vary. Hot: ``tests.bench.names``."""
+
+    __slots__ = ("cuts", "header", "kind", "records", "rest")
+
+    def __init__(self, wire: bytes, name_end: int, records: Sequence[dns.rrset.RRset]) -> None:
+        count = int.from_bytes(wire[6:8])  # fewer than there are, if the answer is truncated
+        *cuts, size = accumulate((_RECORD_BYTES + len(one[0].data) for one in records[:count]), initial=0)
+        start = name_end + _TYPE_AND_CLASS_BYTES
+        self.header = wire[2:_HEADER_BYTES]
+        self.kind = wire[name_end:start]
+        self.records = wire[start : start + size]
+        self.rest = wire[start + size :]
+        self.cuts = cycle(cuts or [0])
+
+    def to(self, message_id: bytes, name: bytes) -> bytes:
+        """Return the answer to one who asked with this id and this spelling of the name."""
+        cut = next(self.cuts)
+        return b"".join((message_id, self.header, name, self.kind, self.records[cut:], self.records[:cut], self.rest))
+
+
+class DnsResponder:
+    """Answers for a zone; with SERVFAIL, which resolvers do not take for "no such name", until the first update."""
+
+    def __init__(self, zone: ServiceZone) -> None:
+        self._zone = zone
+        self._is_loaded = False
+        self._kept: dict[_Question, _KeptAnswer] = {}
+        self._by_subject: dict[bytes, list[tuple[_Question, int]]] = {}
+        self._kept_bytes = 0
+
+    def update(self, changes: Changes) -> None:
+        """Take changed registrations."""
+        self._is_loaded = True
+        for key, value in changes.items():
+            self._forget(self._zone.update(key, value))
+
+    def answer(self, message: bytes, is_tcp: bool) -> bytes | None:
+        """Return the answer to a message; None if it is no question."""
+        name_end = message.find(0, _HEADER_BYTES) + 1
+        name = message[_HEADER_BYTES:name_end]
+        question = (is_tcp, message[2:_HEADER_BYTES], name.lower(), message[name_end:])
+        if (kept := self._kept.get(question)) is not None:
+            return kept.to(message[:2], name)
+
+        flags = int.from_bytes(message[2:4])
+        if len(message) < _HEADER_BYTES or flags & Flag.QR:
+            return None
+        if dns.opcode.from_flags(flags) != Opcode.QUERY:
+            return _bare_error(message, Rcode.NOTIMP)
+        try:
+            query = dns.message.from_wire(message)
+        except dns.exception.DNSException:
+            return _bare_error(message, Rcode.FORMERR)
+        if len(query.question) != 1:
+            return _bare_error(message, Rcode.FORMERR)
+        response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX, pad=0)
+        response.set_rcode(self._fill(response, query))
+        size = _TCP_BYTES if is_tcp else min(max(query.payload, _PLAIN_UDP_BYTES), UDP_BYTES_MAX)
+        wire = response.to_wire(max_size=size, prefer_truncation=True)
+        asked = query.question[0].name
+        if not self._is_loaded or asked.to_wire() != name:  # a zero byte within a label, or a pointer
+            return wire
+        kept = _KeptAnswer(wire, name_end, response.answer)
+        self._keep(self._zone.subject(asked), question, kept, len(message) + len(wire) + _KEEPING_BYTES)
+        return kept.to(message[:2], name)
+
+    def _fill(self, response: dns.message.Message, query: dns.message.Message) -> Rcode:
+        """Add the records that answer a question; return the code."""
+        zone, asked = self._zone, query.question[0]
+        if query.edns > 0:
+            return Rcode.BADVERS
+        is_ours = asked.name.is_subdomain(zone.origin) and asked.rdclass in (RdataClass.IN, RdataClass.ANY)
+        if not is_ours or asked.rdtype in (RdataType.AXFR, RdataType.IXFR):
+            return Rcode.REFUSED
+        if not self._is_loaded:
+            return Rcode.SERVFAIL
+        response.flags |= Flag.AA
+        records = zone.records(asked.name, asked.rdtype)
+        if not records:
+            response.authority.append(self._rrset(zone.origin, zone.soa))
+            return Rcode.NXDOMAIN if records is None else Rcode.NOERROR
+        random.shuffle(records)  # for clients whose questions are never the same, as with a new cookie in each
+        response.answer.extend(self._rrset(asked.name, record) for record in records)
+        for target in dict.fromkeys(record.target for record in records if isinstance(record, SRV)):
+            if (address := zone.address(target)) is not None:
+                response.additional.append(self._rrset(target, address))
+        return Rcode.NOERROR
+
+    def _rrset(self, name: dns.name.Name, record: Rdata) -> dns.rrset.RRset:
+        """Return a set of one record, so that a truncated answer has as many as fit.
+
+        As generic data it is not compressed: no pointer leads into it, and it can be moved.
+        """
+        return dns.rrset.from_rdata(name, self._zone.ttl, record.to_generic())
+
+    def _keep(self, subject: bytes, question: _Question, answer: _KeptAnswer, size: int) -> None:
+        if self._kept_bytes + size > KEPT_BYTES_MAX:
+            for other in list(self._by_subject):
+                self._forget(other)
+        self._kept[question] = answer
+        self._by_subject.setdefault(subject, []).append((question, size))
+        self._kept_bytes += size
+
+    def _forget(self, subject: bytes) -> None:
+        for question, size in self._by_subject.pop(subject, ()):
+            del self._kept[question]
+            self._kept_bytes -= size
+
+
+def _bare_error(message: bytes, code: Rcode) -> bytes:
+    """Return a header alone, for a message whose question cannot be repeated."""
+    return message[:2] + struct.pack("!H8x", int.from_bytes(message[2:4]) & _OPCODE_AND_RD | Flag.QR | code)

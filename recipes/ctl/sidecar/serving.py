@@ -1,0 +1,55 @@
+"""What ``template`` and ``dns`` share as commands: an optional library, waiting for the servers, ending on a signal."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from importlib.util import find_spec
+from typing import TypeVar
+
+from kvserver.processes import on_stop_signals
+from recipes.client.backoff import Backoff
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.errors import DeadlineExceededError, UnavailableError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+def require(module: str, package: str, extra: str) -> None:
+    """Raise a :class:`CommandError` that says what to install, unless a module is there."""
+    if find_spec(module) is None:
+        raise CommandError(
+            EXIT_ERROR, f"this command needs the package {package}: pip install {package}, or the extra [{extra}]"
+        )
+
+
+async def when_reachable(work: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of ``work()``, which is tried again as long as no server answers."""
+    backoff = Backoff()
+    while True:
+        try:
+            return await work()
+        except (UnavailableError, DeadlineExceededError) as error:
+            logger.warning("waiting for the servers: %s", error)
+        await backoff.pause()
+
+
+def on_hangup(callback: Callable[[], object]) -> None:
+    """Have the loop call back at SIGHUP, where this thread can get one."""
+    if sys.platform != "win32" and threading.current_thread() is threading.main_thread():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, callback)
+
+
+async def until_stopped(work: Coroutine[None, None, T]) -> T | None:
+    """Return the result of the work; None if SIGINT or SIGTERM cancelled it."""
+    task = asyncio.create_task(work)
+    if threading.current_thread() is threading.main_thread():
+        on_stop_signals(lambda _: task.cancel())
+    await asyncio.wait({task})
+    return None if task.cancelled() else task.result()

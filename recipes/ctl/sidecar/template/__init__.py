@@ -1,0 +1,35 @@
+"""``template``: files that follow the store.
+
+``targets`` says which files, ``rendering`` makes their content, ``installing`` puts it in place, ``keeper`` says when.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+
+from recipes.client.client import Client
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.sidecar.serving import require, until_stopped
+from recipes.ctl.sidecar.template.targets import targets_of
+
+
+def run(invocation: Invocation) -> None:
+    """Write the files, once or until a signal comes."""
+    require("jinja2", "Jinja2", "template")
+    from recipes.ctl.sidecar.template.keeper import FileKeeper
+
+    flags = invocation.flags
+    targets = targets_of(invocation.words, flags)
+    if min(flags.seconds("wait"), flags.seconds("max-wait")) < 0 or flags.seconds("reload-timeout") <= 0:
+        raise bad_args("--wait and --max-wait must be 0 or more, --reload-timeout more than 0")
+
+    async def keep(client: Client) -> None:
+        async with aclosing(FileKeeper(invocation, client, targets)) as keeper:
+            if not flags.on("once") and not flags.on("dry-run"):
+                await until_stopped(keeper.follow())
+            elif not await until_stopped(keeper.update()):
+                raise CommandError(EXIT_ERROR, None)
+
+    connected(invocation, keep)

@@ -1,0 +1,143 @@
+"""Putting new files in place: write them beside the old ones, check, rename, reload; or else put the old ones back.
+
+A copy of each old file lies beside it from before the rename until after the reload. One that is found later tells of a
+process that was killed in between: the file may be neither checked nor loaded, so it is installed once more.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from recipes.ctl.sidecar.template.targets import TargetFile
+
+NEW_FILE = "{file}"
+"""In a check, stands for the new file before it is renamed. A check without it runs after the rename."""
+
+OUTPUT_BYTES_MAX = 4096
+"""So much of the end of a failed check's or reload's output is shown."""
+
+
+class InstallError(Exception):
+    """A check or a reload failed."""
+
+
+def content_of(path: Path) -> bytes | None:
+    """Return a file's content, None if there is no file."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+
+
+def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], seconds: float) -> list[TargetFile]:
+    """Give files with the same reload command their contents, all or none; return those that changed.
+
+    Args:
+        contents: What each file is to have.
+        environ: The environment of the commands.
+        seconds: How long each command may take.
+
+    Raises:
+        InstallError: a command failed; the old files are back.
+        OSError: a file cannot be written; likewise.
+    """
+    changed = [target for target, content in contents.items() if not _is_installed(target, content)]
+    if not changed:
+        return []
+    with ExitStack() as undo:
+        for target in changed:
+            new = _beside(target, "new")
+            undo.callback(new.unlink, missing_ok=True)
+            _write(new, contents[target], target.destination, target.mode)
+            if NEW_FILE in target.check:
+                quoted = f'"{new}"' if sys.platform == "win32" else shlex.quote(str(new))
+                _run([target.check.replace(NEW_FILE, quoted)], environ, seconds)
+        for target in changed:
+            _replace(target, undo)
+        checks = dict.fromkeys(target.check for target in contents if NEW_FILE not in target.check)
+        _run([*checks, changed[0].reload], environ, seconds)
+        undo.pop_all()
+    for target in changed:
+        _beside(target, "old").unlink(missing_ok=True)
+    return changed
+
+
+def _is_installed(target: TargetFile, content: bytes) -> bool:
+    if content_of(target.destination) != content or _beside(target, "old").exists():
+        return False
+    return sys.platform == "win32" or target.mode in (None, stat.S_IMODE(target.destination.stat().st_mode))
+
+
+def _beside(target: TargetFile, role: str) -> Path:
+    """Return a name that neither ``*`` nor ``*.conf`` includes."""
+    return target.destination.with_name(f".{target.destination.name}.kvctl-{role}")
+
+
+def _replace(target: TargetFile, undo: ExitStack) -> None:
+    """Rename the new file, in such a way that going back needs no space on the disk."""
+    path, old = target.destination, _beside(target, "old")
+    if not old.exists() and (present := content_of(path)) is not None:
+        copy = _beside(target, "copy")
+        undo.callback(copy.unlink, missing_ok=True)
+        _write(copy, present, path, None)
+        copy.replace(old)
+    _beside(target, "new").replace(path)
+    if old.exists():
+        undo.callback(old.replace, path)
+    else:
+        undo.callback(path.unlink, missing_ok=True)
+
+
+def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
+    """Make a durable file with the owner and, unless one is given, the mode of another one, if that exists."""
+    model = like.stat() if like.exists() else None
+    if mode is None and model is not None:
+        mode = stat.S_IMODE(model.st_mode)
+    path.unlink(missing_ok=True)
+    with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o666 if mode is None else 0o600)) as file:
+        if sys.platform != "win32":
+            if model is not None:
+                os.fchown(file.fileno(), model.st_uid, model.st_gid)
+            if mode is not None:
+                os.fchmod(file.fileno(), mode)
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _run(commands: Sequence[str], environ: Mapping[str, str], seconds: float) -> None:
+    """Run shell commands in turn. What one leaves running, such as the server that it started, stays."""
+    for command in filter(None, commands):
+        with tempfile.TemporaryFile() as output:  # such a server would hold a pipe open
+            process = subprocess.Popen(
+                command,
+                shell=True,
+                env=environ,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+            try:
+                if process.wait(seconds) == 0:
+                    continue
+                outcome = f"ended with exit code {process.returncode}"
+            except subprocess.TimeoutExpired:
+                if sys.platform == "win32":
+                    process.kill()
+                else:
+                    os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+                outcome = f"was killed after {seconds:g} s (--reload-timeout)"
+            output.seek(max(0, output.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
+            said = output.read(OUTPUT_BYTES_MAX).decode(errors="replace")
+            raise InstallError(f"{command!r} {outcome}\n{said}".rstrip())

@@ -1,0 +1,203 @@
+"""The content of a file: Jinja2, with functions that read the store.
+
+A list that has become empty keeps its last entries, so that one lost service neither empties the file nor holds up the
+changes of the others. At the start no last entries are known: then an empty list leaves an existing file as it is.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import traceback
+from collections.abc import Callable, Iterable, Mapping, Sized
+from copy import copy
+from pathlib import Path
+from typing import TypeVar, cast
+from urllib.parse import urlsplit
+
+import jinja2
+import yaml
+
+from kvserver.textfile import decode_text
+from recipes.client.keys import to_bytes, to_text
+from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
+from recipes.ctl.sidecar.template.targets import TargetFile
+from recipes.ctl.sidecar.view import Selection
+from recipes.errors import DeadlineExceededError, UnavailableError
+from recipes.formats import ROOT, Native
+
+logger = logging.getLogger(__name__)
+
+Entries = TypeVar("Entries", bound=Sized)
+
+_REQUIRED = object()
+
+
+class RenderError(Exception):
+    """A template gives no content that may be written; the text says where and why."""
+
+
+class _Undefined(jinja2.StrictUndefined):
+    """Fails also as a part of a list that is printed."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+class FileRenderer:
+    """Renders one file, again and again.
+
+    Args:
+        target: The file and its template.
+        read: Returns the values of a selection by key.
+        environ: What ``env`` reads.
+
+    Raises:
+        RenderError: the template cannot be read or parsed.
+    """
+
+    def __init__(
+        self, target: TargetFile, read: Callable[[Selection], Mapping[str, bytes]], environ: Mapping[str, str]
+    ) -> None:
+        self._target = target
+        self._read = read
+        self._environ = environ
+        self._files: set[str] = set()
+        self._last_lists: dict[str, Sized] | None = None
+        self._lists: dict[str, Sized] = {}
+        self._kept: set[str] = set()
+        self._jinja = jinja2.Environment(
+            loader=jinja2.FunctionLoader(self._load), undefined=_Undefined, keep_trailing_newline=True
+        )
+        self._jinja.globals.update(
+            service=self._service, services=self._services, key=self._key, ls=self._ls, tree=self._tree, env=self._env
+        )
+        self._jinja.filters.update(
+            from_json=lambda text: json.loads(decode_text(to_bytes(str(text)))),
+            from_yaml=lambda text: yaml.safe_load(decode_text(to_bytes(str(text)))),
+            to_json=_to_json,
+            to_yaml=_to_yaml,
+            split_url=lambda text: urlsplit(str(text)),
+        )
+        self._jinja.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": _plain}
+        try:
+            self._jinja.get_template(target.source.name)
+        except jinja2.TemplateError as error:
+            raise self._explain(error) from None
+
+    def render(self, present: bytes | None) -> bytes:
+        """Return the content, given what the file has now (None if there is no file).
+
+        Raises:
+            RenderError: the template failed, or would empty a list in the file.
+            UnavailableError: the template reads something for the first time, and no server answers.
+            DeadlineExceededError: likewise.
+        """
+        self._lists = {}
+        try:
+            content = to_bytes(self._jinja.get_template(self._target.source.name).render())
+        except (UnavailableError, DeadlineExceededError):
+            raise
+        except Exception as error:  # a template is a program, and can raise anything
+            raise self._explain(error) from None
+        empty = [call for call, entries in self._lists.items() if not entries]
+        if empty and self._last_lists is None and present and present != content:
+            raise RenderError(f"{empty[0]} is empty; --allow-empty writes the file all the same")
+        self._last_lists = self._lists
+        self._kept &= self._lists.keys()
+        return content
+
+    def _load(self, name: str) -> tuple[str, str, Callable[[], bool]]:
+        """Return a template's text, its path, and a function that says whether the file still has this text."""
+        path = self._target.source.parent / name
+        text = _text_of(path)
+        if not text and path == self._target.source:
+            raise jinja2.TemplateError(f"{path} is empty")
+        self._files.add(str(path))
+        return text, str(path), lambda: _text_of(path) == text
+
+    def _explain(self, error: Exception) -> RenderError:
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename in self._files]
+        place = f"{frames[-1].filename}, line {frames[-1].lineno}: " if frames else ""
+        kind = "" if isinstance(error, jinja2.TemplateError) else f"{type(error).__name__}: "
+        return RenderError(f"{place}{kind}{error}")
+
+    def _guard(self, call: str, entries: Entries, allow_empty: bool) -> Entries:
+        """Return the entries of a list, or its last ones if it must not become empty."""
+        if allow_empty or self._target.allow_empty:
+            return entries
+        if entries:
+            self._kept.discard(call)
+        elif last := (self._last_lists or {}).get(call):
+            if call not in self._kept:
+                logger.warning("%s is empty: %s keeps its last entries", call, self._target.destination)
+            self._kept.add(call)
+            entries = cast(Entries, last)
+        self._lists[call] = entries
+        return copy(entries)
+
+    # What templates call. Arguments pass through str(), which raises for a name that is not defined.
+
+    def _service(self, name: str, tag: str = "", *, allow_empty: bool = False) -> list[Backend]:
+        records = self._read(Selection(Native().prefix(str(name)), True))
+        found = [one for record in records.items() if (one := read_backend(*record)) and (not tag or tag in one.tags)]
+        found.sort(key=lambda one: (one.address, one.id))  # not by id alone, which may be new after each restart
+        return self._guard(f"service({name!r}, {tag!r})" if tag else f"service({name!r})", found, allow_empty)
+
+    def _services(self, *, allow_empty: bool = False) -> list[str]:
+        records = self._read(Selection(ROOT, True))
+        names = {service_of(key) for key, value in records.items() if read_backend(key, value)}
+        return self._guard("services()", sorted(names - {""}), allow_empty)
+
+    def _key(self, name: str, default: object = _REQUIRED) -> object:
+        value = self._read(Selection(str(name), False)).get(str(name))
+        return _or_default(None if value is None else to_text(value), default, f"there is no key {name!r}")
+
+    def _env(self, name: str, default: object = _REQUIRED) -> object:
+        return _or_default(self._environ.get(str(name)), default, f"the environment has no variable {name}")
+
+    def _ls(self, folder: str, *, allow_empty: bool = False) -> dict[str, str]:
+        found = {name: value for name, value in self._below(str(folder)).items() if "/" not in name}
+        return self._guard(f"ls({folder!r})", found, allow_empty)
+
+    def _tree(self, folder: str, *, allow_empty: bool = False) -> dict[str, str]:
+        return self._guard(f"tree({folder!r})", self._below(str(folder)), allow_empty)
+
+    def _below(self, folder: str) -> dict[str, str]:
+        if not folder:
+            raise ValueError("name a folder, such as 'app/'")
+        prefix = folder.removesuffix("/") + "/"
+        records = sorted(self._read(Selection(prefix, True)).items())
+        return {key.removeprefix(prefix): to_text(value) for key, value in records if key != prefix}
+
+
+def _or_default(value: str | None, default: object, missing: str) -> object:
+    if value is not None:
+        return value
+    return _Undefined(missing) if default is _REQUIRED else default
+
+
+def _text_of(path: Path) -> str:
+    try:
+        return decode_text(path.read_bytes())
+    except OSError as error:
+        raise jinja2.TemplateNotFound(path.name, f"{path}: {error.strerror}") from None
+    except ValueError as error:
+        raise jinja2.TemplateError(f"{path}: {error}") from None
+
+
+def _plain(value: object) -> object:
+    """Return what JSON has for a value that it does not know."""
+    if isinstance(value, Backend):
+        return dataclasses.asdict(value)
+    return list(value) if isinstance(value, Iterable) else str(value)
+
+
+def _to_json(value: object, indent: int | None = None) -> str:
+    return json.dumps(value, indent=indent, ensure_ascii=False, default=_plain)
+
+
+def _to_yaml(value: object) -> str:
+    text = yaml.safe_dump(json.loads(_to_json(value)), allow_unicode=True, sort_keys=False)
+    return text.removesuffix("\n...\n").removesuffix("\n")

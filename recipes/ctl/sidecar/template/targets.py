@@ -1,0 +1,117 @@
+"""Which files are made from which templates: by arguments, or by a TOML file."""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvserver.textfile import decode_text, typographic_hint
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.flags import FlagSet
+
+_SETTINGS = {"source": str, "destination": str, "check": str, "reload": str, "mode": str, "allow-empty": bool}
+
+
+@dataclass(frozen=True, slots=True)
+class TargetFile:
+    """A file to keep current.
+
+    Attributes:
+        source: The template.
+        destination: The file, after symbolic links.
+        check: The shell command that accepts a new content; empty for none.
+        reload: The shell command that makes a program read the file; empty for none.
+        mode: The file's permissions; None to keep those that it has.
+        allow_empty: Whether a list may become empty.
+    """
+
+    source: Path
+    destination: Path
+    check: str = ""
+    reload: str = ""
+    mode: int | None = None
+    allow_empty: bool = False
+
+
+def targets_of(words: Sequence[str], flags: FlagSet) -> list[TargetFile]:
+    """Return the files that a command line names; flags count for each one that does not say otherwise.
+
+    Raises:
+        CommandError: an argument or the TOML file is wrong.
+    """
+    defaults: dict[str, object] = {name: flags.text(name) for name in ("check", "reload", "mode")}
+    defaults["allow-empty"] = flags.on("allow-empty")
+    targets = [_target(defaults | _pair(word), Path()) for word in words]
+    if config := flags.text("config"):
+        try:
+            targets += [_target(defaults | table, Path(config).parent) for table in _tables(Path(config))]
+        except OSError as error:
+            raise bad_args(f"--config={config}: {error.strerror}") from None
+        except ValueError as error:
+            raise bad_args(f"--config={config}: {error}") from None
+    if not targets:
+        raise bad_args("template needs TEMPLATE:FILE, or --config with a [[template]] in it")
+    taken = {target.source.resolve() for target in targets}
+    for target in targets:
+        if target.destination in taken:
+            raise bad_args(f"{target.destination} is named twice: give each template a file of its own")
+        taken.add(target.destination)
+    return targets
+
+
+def groups_of(targets: Sequence[TargetFile]) -> list[list[TargetFile]]:
+    """Return the files that change together: those with the same reload command."""
+    groups: dict[str | Path, list[TargetFile]] = {}
+    for target in targets:
+        groups.setdefault(target.reload or target.destination, []).append(target)
+    return list(groups.values())
+
+
+def _pair(word: str) -> dict[str, object]:
+    drive, rest = os.path.splitdrive(word)
+    source, _, destination = rest.partition(":")
+    if not source or not destination or ":" in os.path.splitdrive(destination)[1]:
+        raise bad_args(f"{word}: give TEMPLATE:FILE, such as web.j2:/etc/nginx/web.conf, and a command with --reload")
+    return {"source": drive + source, "destination": destination}
+
+
+def _tables(path: Path) -> Iterator[dict[str, object]]:
+    text = decode_text(path.read_bytes())
+    try:
+        document = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"{error}{typographic_hint(text)}") from None
+    tables = document.pop("template", [])
+    if document or not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
+        raise ValueError(f"{next(iter(document), 'template')}: all settings stand below a line [[template]]")
+    for number, table in enumerate(tables, 1):
+        for name, value in table.items():
+            if name not in _SETTINGS:
+                raise ValueError(f"template {number}: unknown setting {name}; there are {', '.join(_SETTINGS)}")
+            if not isinstance(value, _SETTINGS[name]):
+                wanted = "true or false" if _SETTINGS[name] is bool else "a text in quotes"
+                raise ValueError(f"template {number}: {name} must be {wanted}")
+        if not table.get("source") or not table.get("destination"):
+            raise ValueError(f"template {number}: give source and destination")
+        yield table
+
+
+def _target(settings: dict[str, object], folder: Path) -> TargetFile:
+    source, destination = (folder / os.path.expanduser(str(settings[name])) for name in ("source", "destination"))
+    if os.path.exists(destination) and not destination.is_file():
+        raise bad_args(f"{destination} is no ordinary file: name one; --dry-run prints instead of writing")
+    mode = str(settings["mode"])
+    if mode and not re.fullmatch("0?[0-7]{3}", mode):
+        raise bad_args(f"mode {mode}: give three octal digits, such as 640")
+    return TargetFile(
+        source,
+        Path(os.path.realpath(destination)),
+        str(settings["check"]),
+        str(settings["reload"]),
+        int(mode, 8) if mode else None,
+        bool(settings["allow-empty"]),
+    )

@@ -1,0 +1,216 @@
+"""Keys in memory, for commands that pass them on to programs which must not notice trouble with the store.
+
+A mirror shows what the store has. This view differs from it in three ways:
+
+- For :data:`SETTLE_SECONDS` after an outage no leased key goes: instances whose leases ended register again meanwhile.
+- What a wiped store lacks stays in view. A service, or any other followed key or prefix, stays until the new store has
+  a key of it. A store that shares a record with the view is a restored backup, and is shown as it is.
+- When the servers refuse what they allowed before, it keeps what it has and asks again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Mapping
+from typing import NamedTuple
+
+from recipes._parts.filecache import State
+from recipes._parts.mirror import Change, Mirror
+from recipes.client.backoff import BACKOFF_SECONDS_MAX, Backoff
+from recipes.client.client import Client
+from recipes.client.keys import to_bytes, to_text
+from recipes.ctl.sidecar.backends import service_of
+from recipes.errors import ClientError, StoreReplacedError
+from recipes.formats import ROOT
+
+logger = logging.getLogger(__name__)
+
+SETTLE_SECONDS = BACKOFF_SECONDS_MAX + 0.2
+"""A little longer than another client pauses between two attempts to connect."""
+
+Changes = Mapping[str, bytes | None]
+"""New values by key; None for a key that is gone."""
+
+
+class Selection(NamedTuple):
+    """A key, or all keys that begin with it."""
+
+    key: str
+    is_prefix: bool
+
+
+class SteadyView:
+    """Follows keys and prefixes.
+
+    Args:
+        client: The client; keys are below its namespace.
+        on_change: Called with what changed after the first listing, and whether an outage has delayed that.
+    """
+
+    def __init__(self, client: Client, on_change: Callable[[Changes, bool], None]) -> None:
+        self._client = client
+        self._on_change = on_change
+        self._mirrors: dict[Selection, _SteadyMirror] = {}
+        self._settling: asyncio.TimerHandle | None = None
+
+    async def read(self, selection: Selection) -> dict[str, bytes]:
+        """Return the values by key, and follow them from now on. Only the first call for a selection asks a server.
+
+        Raises:
+            ClientError: the servers refused, or cannot be reached.
+        """
+        if selection not in self._mirrors:
+            mirror = _SteadyMirror(self._client, selection, self._changed, self._settle)
+            await mirror.start()
+            mirror.show()
+            self._mirrors[selection] = mirror
+        return self._mirrors[selection].values()
+
+    async def keep_only(self, selections: Collection[Selection]) -> None:
+        """Stop following all others."""
+        for selection in self._mirrors.keys() - selections:
+            await self._mirrors.pop(selection).close()
+
+    async def close(self) -> None:
+        """Stop following."""
+        await self.keep_only(())
+        if self._settling is not None:
+            self._settling.cancel()
+
+    def _changed(self, selection: Selection) -> None:
+        mirror, mirrors = self._mirrors.get(selection), self._mirrors.values()
+        if mirror is None:
+            return
+        if not mirror.has_another_store:
+            self._show([mirror])
+        elif self._settling is None or not any(other.expects_another_store for other in mirrors):
+            self._show(mirrors)  # together, since any of them may tell that it is a backup
+
+    def _settle(self) -> None:
+        if self._settling is None:
+            self._settling = asyncio.get_running_loop().call_later(SETTLE_SECONDS, self._settled)
+
+    def _settled(self) -> None:
+        self._settling = None
+        self._show(self._mirrors.values(), is_late=True)
+
+    def _show(self, mirrors: Collection[_SteadyMirror], *, is_late: bool = False) -> None:
+        is_backup = any(mirror.sees_backup() for mirror in mirrors)
+        is_settling = self._settling is not None
+        changes: dict[str, bytes | None] = {}
+        for mirror in mirrors:
+            changes.update(mirror.show(is_backup=is_backup, keep_leased=is_settling))
+        if changes:
+            self._on_change(changes, is_late or is_settling)
+
+
+class _SteadyMirror(Mirror):
+    """A mirror, and what the view shows of it.
+
+    Attributes:
+        expects_another_store: The servers have another store than the one that is shown, and it is being listed.
+        has_another_store: It has been listed.
+    """
+
+    def __init__(
+        self, client: Client, selection: Selection, on_change: Callable[[Selection], None], on_back: Callable[[], None]
+    ) -> None:
+        key = to_bytes(selection.key)
+        super().__init__(client, key, on_change=self._note, on_failed=self._refused, single=not selection.is_prefix)
+        self.expects_another_store = False
+        self.has_another_store = False
+        self._selection = selection
+        self._tell = on_change
+        self._on_back = on_back
+        self._shown: State = {}
+        self._unshown: set[bytes] = set()
+        self._lost: dict[str, list[bytes]] = {}
+
+    def values(self) -> dict[str, bytes]:
+        """Return what is shown."""
+        return {self._name(key): kv.value for key, kv in self._shown.items()}
+
+    def sees_backup(self) -> bool:
+        """Return whether there is another store, which has a record that is shown, with its revisions and lease."""
+        return self.has_another_store and any(self._shown.get(key) == kv for key, kv in self.state.items())
+
+    def show(self, *, is_backup: bool = False, keep_leased: bool = False) -> Changes:
+        """Bring what is shown up to date; return the differences."""
+        keys, self._unshown = self._unshown, set()
+        if self.has_another_store:
+            self.has_another_store = False
+            self._lost = {} if is_backup else self._find_lost()
+            keys = {key for key in self._shown.keys() | self.state.keys() if self._unit(key) not in self._lost}
+        elif self._lost:
+            for unit in set(map(self._unit, keys)):
+                keys.update(self._lost.pop(unit, ()))
+        changes: dict[str, bytes | None] = {}
+        for key in keys:
+            old, new = self._shown.pop(key, None), self.state.get(key)
+            if new is not None:
+                self._shown[key] = new
+                if old is None or old.value != new.value:
+                    changes[self._name(key)] = new.value
+            elif old is not None and old.lease and keep_leased:
+                self._shown[key] = old
+                self._unshown.add(key)
+            elif old is not None:
+                changes[self._name(key)] = None
+        return changes
+
+    def _find_lost(self) -> dict[str, list[bytes]]:
+        """Return the shown keys of each unit of which the store has nothing."""
+        present = set(map(self._unit, self.state))
+        lost: dict[str, list[bytes]] = {}
+        for key in self._shown:
+            if (unit := self._unit(key)) not in present:
+                lost.setdefault(unit, []).append(key)
+        for unit in lost:
+            logger.warning("the new store has nothing of %r: what the old one had stays in use", unit)
+        return lost
+
+    def _name(self, key: bytes) -> str:
+        return to_text(key[len(self._client.namespace) :])
+
+    def _unit(self, key: bytes) -> str:
+        """Return what a key is kept or dropped with: its service, or else the whole selection."""
+        if self._selection.key != ROOT:
+            return self._selection.key
+        return ROOT + service_of(self._name(key))
+
+    def _note(self, changes: list[Change]) -> None:
+        self._unshown.update(change.key for change in changes)
+        self._tell(self._selection)
+
+    def _take(self, state: State, revision: int, *, first: bool = False) -> None:
+        self.has_another_store |= self.expects_another_store or revision < self.revision
+        self.expects_another_store = False
+        super()._take(state, revision, first=first)
+        self._tell(self._selection)  # another store counts also where the listing is the same
+
+    def on_resumed(self) -> None:
+        self._on_back()
+        super().on_resumed()
+
+    def on_failed(self, error: ClientError) -> None:
+        self._on_back()
+        if isinstance(error, StoreReplacedError):  # without the random pause: a machine has few such views
+            self.expects_another_store = True
+            self._relisting = asyncio.get_running_loop().create_task(self._relist())
+        else:
+            super().on_failed(error)
+
+    def _refused(self, error: ClientError) -> None:
+        logger.error("cannot follow %r any more: %s; what is known stays in use", self._selection.key, error)
+        self._relisting = asyncio.get_running_loop().create_task(self._ask_again())
+
+    async def _ask_again(self) -> None:
+        backoff = Backoff()
+        while True:
+            await backoff.pause()
+            try:
+                await self.resync()
+                return
+            except ClientError as error:
+                logger.info("mirror of %r: %s", self._key, error)

@@ -1,0 +1,117 @@
+"""The templates in ``examples/templates``, read by the programs that they are for."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import socket
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from recipes.sync import Client, Put
+from recipes.testing import EmbeddedNode
+from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, needs, until
+from tests.support.processes import free_port
+
+pytestmark = pytest.mark.processes
+
+PGBOUNCER = """[pgbouncer]
+listen_addr = 127.0.0.1
+listen_port = {port}
+unix_socket_dir =
+auth_type = trust
+auth_file = users
+%include out
+"""
+
+
+@pytest.fixture
+def site() -> Iterator[tuple[Client, Daemons]]:
+    with tempfile.TemporaryDirectory() as folder, EmbeddedNode() as node:
+        os.chmod(folder, 0o755)  # pgbouncer does not run as root
+        with Client(node.endpoint, timeout=SECONDS) as kv, Daemons(Path(folder), node.endpoint) as daemons:
+            yield kv, daemons
+
+
+def follow(daemons: Daemons, template: str, check: str, signal: str, program: str, **environ: str) -> None:
+    """Start kvctl, and the program when its file is there."""
+    flags = [f"--check={check}", f"--reload=! test -s pid || kill -{signal} $(cat pid)", "--wait=10ms", "--mode=644"]
+    daemons.start("kvctl", "template", f"{TEMPLATES / template}:out", *flags, PATRONI_SCOPE="orders", **environ)
+    until(lambda: "wrote" in daemons.log())
+    (daemons.folder / "pid").write_text(str(daemons.start(*program.split()).pid))
+
+
+def lead(kv: Client, port: int) -> None:
+    """Make a port the only instance of ``web`` and ``db``, and Patroni's leader."""
+    place = f"127.0.0.1:{port}"
+    member = {"conn_url": f"postgres://{place}/postgres", "api_url": f"http://{place}/patroni"}
+    instances = [Put(f"services/{name}/a", json.dumps({"address": place})) for name in ("web", "db")]
+    patroni = [Put(f"/service/orders/members/m{port}", json.dumps(member)), Put("/service/orders/leader", f"m{port}")]
+    kv.txn(then=instances + patroni)
+
+
+@needs("haproxy")
+@pytest.mark.parametrize("template", ["haproxy.cfg.j2", "haproxy-patroni.cfg.j2"])
+def test_haproxy(site: tuple[Client, Daemons], template: str) -> None:
+    kv, daemons = site
+
+    class Member(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            role = "/primary" if self.server is leader else "/replica"
+            self.send_response(200 if self.path in ("/", role) else 503, str(self.server.server_port))
+            self.end_headers()
+
+    def reached(port: int) -> set[int]:
+        found = set()
+        for _ in range(4):
+            with closing(http.client.HTTPConnection("127.0.0.1", port, SECONDS)) as connection:
+                connection.request("GET", "/")
+                with connection.getresponse() as response:
+                    found.add(int(response.reason) if response.status == 200 else 0)
+        return found
+
+    first, second = (daemons.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Member)) for _ in range(2))
+    for server in (first, second):
+        threading.Thread(target=server.serve_forever, args=[0.02]).start()
+        daemons.callback(server.shutdown)
+    leader, port, replicas = first, free_port(), free_port()
+    lead(kv, first.server_port)
+    environ = {"LISTEN": f"127.0.0.1:{port}", "LISTEN_REPLICAS": f"127.0.0.1:{replicas}"}
+    follow(daemons, template, "haproxy -c -f {file}", "USR2", "haproxy -W -db -n 100 -f out", **environ)
+    until(lambda: reached(port) == {first.server_port} and "Loading success" in daemons.log())
+    leader = second
+    lead(kv, second.server_port)
+    until(lambda: reached(port) == {second.server_port})
+    if "patroni" in template:
+        until(lambda: reached(replicas) == {first.server_port})
+
+
+@needs("pgbouncer")
+@pytest.mark.parametrize("template", ["pgbouncer.ini.j2", "pgbouncer-patroni.ini.j2"])
+def test_pgbouncer(site: tuple[Client, Daemons], template: str) -> None:
+    kv, daemons = site
+    port = free_port()
+    (daemons.folder / "users").write_text('"app" ""\n')
+    (daemons.folder / "pgbouncer.ini").write_text(PGBOUNCER.format(port=port))
+    first, second = (daemons.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+
+    def check_login_reaches(database: socket.socket, name: bytes) -> None:
+        startup = b"\0\3\0\0user\0app\0database\0" + name + b"\0\0"
+        client = daemons.enter_context(until(lambda: socket.create_connection(("127.0.0.1", port))))
+        client.sendall((len(startup) + 4).to_bytes(4) + startup)
+        database.settimeout(SECONDS)
+        assert daemons.enter_context(database.accept()[0]).recv(100)
+
+    lead(kv, first.getsockname()[1])
+    follow(daemons, template, "", "HUP", f"pgbouncer {'' if os.getuid() else '-u nobody'} pgbouncer.ini")
+    check_login_reaches(first, b"shop")
+    lead(kv, second.getsockname()[1])
+    until(lambda: "SIGHUP" in daemons.log())
+    check_login_reaches(second, b"mail")

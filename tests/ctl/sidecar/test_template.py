@@ -1,0 +1,247 @@
+"""``kvctl template``: what templates can say, how files are put in place, and when."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import secrets
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from recipes.ctl.cli import main
+from recipes.ctl.sidecar.template.keeper import Debouncer
+from recipes.sync import Client, Delete, Put
+from recipes.testing import EmbeddedNode
+from tests.ctl.sidecar.daemons import SECONDS, Daemons, until
+from tests.support.etcd import GenuineEtcd
+from tests.support.processes import refusing_port
+
+Once = Callable[..., str]
+SOURCE, FILE = Path("in.j2"), Path("out")
+RECORDS = {
+    "services/web/a": '{"address": "10.0.0.2:80", "tags": ["blue"], "metadata": {"zone": "a"}}',
+    "services/web/b": '{"address": "10.0.0.1:80"}',
+    "services/web/c": '{"address": "10.0.0.3:80", "status": "draining"}',
+    "services/web/d": "{",
+    "services/odd/a": '{"address": "a; b:80"}',
+    "services/odd/b": '{"address": "https://[fd00::1]/"}',
+    "services/down/a": '{"address": "10.0.0.3:80", "status": "down"}',
+    "app/name": "café",
+    "app/db/pool": '{"size": 3}',
+    "apple": b"\xff\r\n",
+}
+
+
+@pytest.fixture(scope="module")
+def store() -> Iterator[str]:
+    with EmbeddedNode() as node, Client(node.endpoint, namespace="shop/", timeout=SECONDS) as kv:
+        kv.txn(then=[Put(key, value) for key, value in RECORDS.items()])
+        yield node.endpoint
+
+
+@pytest.fixture
+def once(store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Once:
+    """Runs the command in a folder with a template that says "new" and a file that says "old"; returns its output."""
+    monkeypatch.chdir(tmp_path)
+    SOURCE.write_text("new\n")
+    FILE.write_text("old\n")
+
+    def run(*arguments: str, code: int = 0, endpoint: str = store) -> str:
+        said = io.BytesIO()
+        command = ["template", "--once", "--namespace=shop/", f"--command-timeout={SECONDS}s", *arguments]
+        environ = {"PATH": os.environ["PATH"], "KVCTL_ENDPOINTS": endpoint, "ZONE": "a"}
+        assert main(command, io.BytesIO(), said, said, environ) == code, said.getvalue()
+        assert not list(tmp_path.rglob(".*"))
+        return said.getvalue().decode()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("service('web') | join(' ', 'address')", b"10.0.0.1:80 10.0.0.2:80"),
+        ("service('web', 'blue') | join(' ', 'metadata.zone')", b"a"),
+        ("service('odd') | selectattr('port') | join(' ', 'host_port')", b"[fd00::1]:443"),
+        ("(service('web') | to_json | from_json)[0].port", b"80"),
+        ("service('web') | map(attribute='id') | to_json", b'["b", "a"]'),
+        ("service('down', allow_empty=true)", b"[]"),
+        ("services() | to_yaml", b"- odd\n- web"),
+        ("key('apple')", b"\xff\r\n"),
+        ("key('app', 1) ~ key('app') | default(2) ~ env('NO', 3) ~ env('ZONE')", b"123a"),
+        ("(key('app/db/pool') | from_yaml).size | to_yaml", b"3"),
+        ("ls('app') | to_json", '{"name": "café"}'.encode()),
+        ("tree('app/') | join(' ')", b"db/pool name"),
+    ],
+)
+def test_functions_and_filters(once: Once, expression: str, expected: bytes) -> None:
+    SOURCE.write_text("{{ " + expression + " }}")
+    once("in.j2:out")
+    assert FILE.read_bytes() == expected
+
+
+@pytest.mark.parametrize(
+    ("template", "code", "said"),
+    [
+        (b"\n{{ nmae }}", 1, "in.j2, line 2: 'nmae' is undefined"),
+        (b"{{ [nmae] | to_json }}", 1, "'nmae' is undefined"),
+        (b"{{ service(web) }}", 1, "'web' is undefined"),
+        (b"{{ key('no') | from_json }}", 1, "there is no key 'no'"),
+        (b"{{ [key('no')] }}", 1, "there is no key 'no'"),
+        (b"{{ env('NO') }}", 1, "no variable NO"),
+        (b"{{ key('app/name') | from_json }}", 1, "line 1: JSONDecodeError"),
+        (b"{% include 'part' %}", 1, "part: No such file"),
+        (b"{{ service('down') }}", 1, "service('down') is empty; --allow-empty"),
+        (b"\n\n{% for %}", 3, "in.j2, line 3"),
+        (b"caf\xe9", 3, "in.j2: line 1 is not UTF-8"),
+        (b"", 3, "in.j2 is empty"),
+    ],
+)
+def test_a_template_that_fails_leaves_the_file(once: Once, template: bytes, code: int, said: str) -> None:
+    SOURCE.write_bytes(template)
+    assert said in once("in.j2:out", code=code)
+    assert FILE.read_text() == "old\n"
+
+
+def test_an_empty_list_is_written_where_nothing_is_lost_or_when_allowed(once: Once) -> None:
+    SOURCE.write_text("{{ ls('nothing') }}")
+    once("in.j2:first")
+    once("in.j2:first")
+    once("in.j2:out", "--allow-empty")
+    assert FILE.read_text() == Path("first").read_text() == "{}"
+
+
+def test_without_servers_the_file_stays(once: Once) -> None:
+    SOURCE.write_text("{{ key('a', 'default') }}")
+    assert "no server" in once("in.j2:out", "--command-timeout=50ms", endpoint=f"127.0.0.1:{refusing_port()}", code=1)
+    assert FILE.read_text() == "old\n"
+
+
+def test_owner_mode_and_links_stay_and_equal_bytes_do_nothing(once: Once) -> None:
+    FILE.chmod(0o640)
+    owner = os.getuid() or 1234
+    os.chown(FILE, owner, -1)
+    Path("link").symlink_to(FILE)
+    for _ in range(2):
+        once("in.j2:link", "--check=cat {file} out >> seen", "--reload=cat out >> seen")
+    assert Path("seen").read_text() == "new\nold\nnew\n"
+    assert (FILE.stat().st_mode & 0o777, FILE.stat().st_uid) == (0o640, owner)
+    once("in.j2:link", "--mode=600")
+    assert FILE.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        (["--check=cat {file}; exit 7"], "exit code 7\nnew"),
+        (["--check=cat out; exit 7"], "exit code 7\nnew"),
+        (["--reload=cat other >&2; exit 7"], "exit code 7\nnew"),
+        (["--reload=sleep 600", "--reload-timeout=50ms"], "killed after 0.05 s"),
+        (["in.j2:no/folder"], "No such file"),
+    ],
+)
+def test_a_failure_puts_all_files_back(once: Once, flags: list[str], said: str) -> None:
+    assert said in once("in.j2:out", "in.j2:other", "--reload=touch reloaded", *flags, code=1)
+    assert sorted(os.listdir()) == ["in.j2", "out"]
+    assert FILE.read_text() == "old\n"
+
+
+def test_what_a_killed_process_left_unchecked_is_checked(once: Once, store: str, tmp_path: Path) -> None:
+    with Daemons(tmp_path, store) as daemons:
+        assert daemons.start("kvctl", "template", "in.j2:out", "--check=kill -9 $PPID").wait() == -signal.SIGKILL
+    assert FILE.read_text() == "new\n"
+    once("in.j2:out", "--check=false", code=1)
+    assert FILE.read_text() == "old\n"
+
+
+def test_a_dry_run_only_prints(once: Once) -> None:
+    assert once("in.j2:out", "--dry-run", "--reload=false").endswith("@@ -1 +1 @@\n-old\n+new\n")
+    assert FILE.read_text() == "old\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_files_of_a_toml_file_reload_once_and_fail_apart(once: Once, encoding: str) -> None:
+    SOURCE.write_text("é\n", encoding, newline="\r\n")
+    tables = [f'[[template]]\nsource = "../in.j2"\ndestination = "{name}"\n' for name in "abc"]
+    tables[0] += 'reload = "false"\n'
+    Path("etc").mkdir()
+    Path("etc/files.toml").write_text("".join(tables), encoding, newline="\r\n")
+    once("--config=etc/files.toml", "--reload=cat etc/? >> seen", code=1)
+    assert Path("seen").read_bytes() == "é\né\n".encode()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "toml", "said"),
+    [
+        ("", "", "needs TEMPLATE:FILE"),
+        ("in.j2", "", "give TEMPLATE:FILE"),
+        ("in.j2:out:reload", "", "a command with --reload"),
+        ("in.j2:in.j2", "", "named twice"),
+        ("in.j2:out in.j2:./out", "", "named twice"),
+        ("in.j2:.", "", "no ordinary file"),
+        ("in.j2:out --mode=rw", "", "octal"),
+        ("in.j2:out --wait=-1s", "", "--wait"),
+        ("--config=none", "", "none: No such file"),
+        ("", "[template]", "[[template]]"),
+        ("", "[[template]]", "give source and destination"),
+        ("", "[[template]]\nsrc = 'a'", "unknown setting src"),
+        ("", "[[template]]\nmode = 640", "a text in quotes"),
+        ("", "[[template]]\nmode = “640”", "curly quotation mark"),
+    ],
+)
+def test_wrong_arguments_are_named(once: Once, arguments: str, toml: str, said: str) -> None:
+    Path("files.toml").write_text(toml)
+    assert said in once("--config=files.toml", *arguments.split(), code=128)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("changes", "due"), [([0], 2), ([0, 1, 2], 4), (range(10), 10)])
+async def test_changes_are_due_after_quiet_or_at_the_latest(changes: list[int], due: int) -> None:
+    debouncer = Debouncer(2, 10)
+    with pytest.MonkeyPatch.context() as patch:
+        for start in (0, 100):
+            waiting = asyncio.create_task(debouncer.wait())
+            for second in range(due + 1):
+                patch.setattr(asyncio.get_running_loop(), "time", lambda now=start + second: now)
+                if second in changes:
+                    debouncer.note()
+                for _ in range(4):
+                    await asyncio.sleep(0)
+                assert waiting.done() == (second == due)
+
+
+@pytest.mark.processes
+def test_it_follows_genuine_etcd_until_it_is_stopped(tmp_path: Path) -> None:
+    source, loaded, name = tmp_path / "in.j2", tmp_path / "loaded", secrets.token_hex(8)
+    source.write_text("{{ ls('list') | join }} {{ key(key('which')) }}")
+    with (
+        GenuineEtcd() as etcd,
+        Client(etcd.endpoint, timeout=SECONDS) as kv,
+        Daemons(tmp_path, etcd.endpoint) as daemons,
+    ):
+        systemd = daemons.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        systemd.bind(f"\0{name}")
+        kv.txn(then=[Put("list/a", ""), Put("which", "x"), Put("y", "2")])
+        commands = ["--check=! grep bad out", "--reload=if grep last out; then kill $PPID; fi; cp out loaded"]
+        process = daemons.start("kvctl", "template", "in.j2:out", "--wait=10ms", *commands, NOTIFY_SOCKET=f"@{name}")
+        until(lambda: "there is no key 'x'" in daemons.log())
+        kv.put("x", "1")
+        assert (systemd.recv(100), loaded.read_text()) == (b"READY=1", "a 1")
+
+        kv.txn(then=[Delete("list/a"), Put("which", "y")])
+        until(lambda: loaded.read_text() == "a 2" and "ls('list') is empty" in daemons.log())
+        kv.put("y", "bad")
+        until(lambda: "exit code 1" in daemons.log() and (tmp_path / "out").read_text() == "a 2")
+        kv.txn(then=[Put("list/b", ""), Put("y", "3")])
+        until(lambda: loaded.read_text() == "b 3")
+
+        source.write_text("{{ key('y') }}")
+        process.send_signal(signal.SIGHUP)
+        until(lambda: loaded.read_text() == "3")
+        kv.put("y", "last")
+        assert (process.wait(), loaded.read_text(), list(tmp_path.glob(".*"))) == (0, "last", [])

@@ -1,0 +1,108 @@
+"""What files and DNS answers are made of while the store is in trouble."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from recipes import Client, Put, Session
+from recipes.ctl.sidecar import view as module
+from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
+from recipes.testing import EmbeddedNode, FaultProxy
+from tests.ctl.sidecar import outage
+from tests.ctl.sidecar.daemons import SECONDS, until
+
+SERVICES = Selection("services/", True)
+
+
+@pytest.mark.asyncio
+async def test_after_an_outage_leased_keys_get_time_to_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "SETTLE_SECONDS", 3600)
+    told: asyncio.Queue[Changes] = asyncio.Queue()
+    async with (
+        EmbeddedNode() as node,
+        FaultProxy(node.endpoint) as proxy,
+        Client(proxy.endpoint, timeout=SECONDS) as client,
+        Client(node.endpoint, timeout=SECONDS) as kv,
+        Session(kv, ttl=600) as session,
+    ):
+        view = SteadyView(client, lambda changes, _: told.put_nowait(changes))
+        await view.read(SERVICES)
+        leased = [Put(f"services/web/{name}", "1", lease=session.lease_id) for name in ("alive", "dead")]
+        await kv.txn(then=[*leased, Put("services/db/1", "1")])
+        await told.get()
+        proxy.cut()
+        await kv.delete("services/", prefix=True)
+        proxy.restore()
+        assert await told.get() == {"services/db/1": None}
+        await kv.txn(then=[leased[0], Put("services/db/2", "2")])
+        assert await told.get() == {"services/db/2": b"2"}
+        view._settled()
+        assert await told.get() == {"services/web/dead": None}
+        await view.close()
+
+
+@pytest.mark.asyncio
+async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
+    told: asyncio.Queue[Changes] = asyncio.Queue()
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(EmbeddedNode()) for _ in range(3)]
+        old, wiped, backup = [await stack.enter_async_context(Client(one.endpoint, timeout=SECONDS)) for one in nodes]
+        proxy = await stack.enter_async_context(FaultProxy(nodes[0].endpoint))
+        client = await stack.enter_async_context(Client(proxy.endpoint, timeout=SECONDS))
+        view = SteadyView(client, lambda changes, _: told.put_nowait(changes))
+        stack.push_async_callback(view.close)
+        await view.read(SERVICES)
+        for kv in (old, backup):
+            await kv.put("services/db/1", "old")
+        await told.get()
+        await old.txn(then=[Put(f"services/{name}/1", "old") for name in ("web", "mail", "late")])
+        await told.get()
+
+        await wiped.put("services/web/2", "new")
+        proxy.redirect(nodes[1].endpoint)
+        assert await told.get() == {"services/web/1": None, "services/web/2": b"new"}
+        await wiped.put("services/mail/2", "new")
+        assert await told.get() == {"services/mail/1": None, "services/mail/2": b"new"}
+        await wiped.delete("services/mail/2")
+        assert await told.get() == {"services/mail/2": None}
+
+        proxy.redirect(nodes[2].endpoint)
+        assert await told.get() == {"services/web/2": None, "services/late/1": None}
+        assert await view.read(SERVICES) == {"services/db/1": b"old"}
+
+
+@pytest.mark.asyncio
+async def test_a_refusal_leaves_the_view_which_asks_again(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
+    told: asyncio.Queue[Changes] = asyncio.Queue()
+    async with (
+        EmbeddedNode() as node,
+        FaultProxy(node.endpoint) as proxy,
+        Client(proxy.endpoint, timeout=SECONDS) as kv,
+        Client(node.endpoint, user="root", password="secret", timeout=SECONDS) as root,
+    ):
+        await kv.put("services/db/1", "old")
+        view = SteadyView(kv, lambda changes, _: told.put_nowait(changes))
+        await view.read(SERVICES)
+        await kv.auth.add_user("root", "secret")
+        await kv.auth.grant_role("root", "root")
+        await kv.auth.enable()
+        proxy.drop()
+        await asyncio.to_thread(until, lambda: "cannot follow" in caplog.text)
+        await root.put("services/db/1", "new")
+        assert await view.read(SERVICES) == {"services/db/1": b"old"}
+        await root.auth.disable()
+        assert await told.get() == {"services/db/1": b"new"}
+        await view.close()
+
+
+@pytest.mark.processes
+def test_files_and_answers_outlast_a_store_that_is_away_wiped_and_restored(tmp_path: Path) -> None:
+    outage.run(tmp_path, away_seconds=0)
