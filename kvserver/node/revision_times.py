@@ -4,8 +4,8 @@ Writes know nothing of this. A sighting is a linearizable read: a member that la
 sightings, never a wrong one.
 
 The file ``member/times`` carries them over a restart: records of time, revision and checksum. It is written on a
-thread, only after the revision has changed, and never synced. What is lost or damaged is another gap. The checksums
-begin with the data directory's random id, so that a file left by another store counts for nothing.
+thread, after the revision has changed, and once more at a stop; it is never synced. What is lost or damaged is another
+gap. The checksums begin with the data directory's random id, so that a file left by another store counts for nothing.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ class RevisionTimes:
         self._saved = 0
         """How many sightings are in the file as they are here."""
         self._is_failing = False
+        self._is_open = True
         self._saving: asyncio.Future[None] | None = None
 
     def load(self) -> None:
@@ -101,9 +102,13 @@ class RevisionTimes:
             await asyncio.shield(self._saving)
 
     async def wait_saved(self) -> None:
-        """Wait until nothing writes to the file; after :meth:`run` was cancelled."""
-        if self._saving is not None:
-            await self._saving
+        """Save until when the last revision was seen; after :meth:`run` was cancelled."""
+        saving, self._saving = self._saving, None
+        if saving is not None:
+            await saving
+        was_open, self._is_open = self._is_open, False
+        if was_open and self._saved < len(self._sightings):
+            self._save()  # nobody is served any more, and an ending interpreter starts no thread
 
     def locate(self, request: LocateRequest, done: Done) -> None:
         """Report the sightings around a moment, and around revisions."""

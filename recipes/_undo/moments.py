@@ -8,13 +8,15 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from kvserver.errors import Code
 from kvserver.proto.times_pb2 import Bracket, LocateRequest, LocateResponse, Sighting
 from recipes._undo.losses import replay
 from recipes.client.client import Client
-from recipes.errors import ClientError
+from recipes.client.core import Core
+from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 
 SIGHTING_AGE_MS_MAX = 1500
 """A revision that was the newest so shortly before a moment stands for that moment."""
@@ -67,6 +69,28 @@ async def times_of(client: Client, revisions: Sequence[int]) -> dict[int, Bracke
     """Return the sightings between which revisions were written; nothing if the server keeps no times."""
     located = await locate(client, revisions=revisions)
     return {} if located is None else dict(zip(revisions, located.of_revisions, strict=True))
+
+
+async def sighting_of_any(client: Client, prefix: bytes, moment: float) -> Sighting:
+    """Return what :func:`sighting_at` does, from the first of the endpoints that can tell.
+
+    Raises:
+        LookupError: none can; says why.
+        CompactedError: the history of that time is forgotten.
+    """
+    try:
+        return await sighting_at(client, prefix, moment, await locate(client, moment))
+    except LookupError as error:
+        reasons = [str(error)]
+    for endpoint in [each for each in client.endpoints if each != client.connected_to]:
+        config = replace(client._core.config, endpoints=(endpoint,))
+        async with Client(_core=Core(config, client._core.rng)) as other:
+            try:
+                return await sighting_at(client, prefix, moment, await locate(other, moment))
+            except (LookupError, UnavailableError, DeadlineExceededError) as error:
+                if str(error) not in reasons:
+                    reasons.append(f"{endpoint}: {error}")
+    raise LookupError("; ".join(reasons))
 
 
 async def sighting_at(client: Client, prefix: bytes, moment: float, located: LocateResponse | None) -> Sighting:

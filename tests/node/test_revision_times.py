@@ -17,7 +17,7 @@ from kvserver.node.service import outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse
 from kvserver.server import Server
 from recipes import Client
-from recipes._undo.moments import sighting_at, times_of
+from recipes._undo.moments import sighting_at, sighting_of_any, times_of
 
 pytestmark = pytest.mark.asyncio
 
@@ -64,6 +64,28 @@ async def test_idle_seconds_write_nothing_and_are_known_after_a_restart(member: 
     member.restart()
     await member.live(90, writing="")
     assert [await member.revision_at(moment) for moment in (10.9, 11.1, 30, 49.9, 70)] == [2, 3, 3, 3, 4]
+
+
+async def test_a_stop_right_after_a_write_keeps_the_idle_time_before_it(member: ClockedMember) -> None:
+    await member.live(10)
+    await member.live(50, writing="")
+    await member.kv.delete("app/k")
+    await member.times.wait_saved()
+    member.restart()
+    assert await member.revision_at(40) == 2
+
+
+async def test_another_endpoint_is_asked_if_the_first_cannot_tell(tmp_path: Path) -> None:
+    async with (
+        server_in(tmp_path / "a") as one,
+        server_in(tmp_path / "b") as two,
+        Client([one.client_url, two.client_url], timeout=60) as kv,
+    ):
+        with pytest.raises(LookupError, match="times begin"):
+            await sighting_of_any(kv, b"", 10.5)
+        other = two if one.client_url.endswith(str(kv.connected_to)) else one
+        other._revision_times._sightings.add(10_000, 1)
+        assert (await sighting_of_any(kv, b"", 10.5)).revision == 1
 
 
 async def test_a_gap_is_refused_if_the_keys_changed_in_it(member: ClockedMember) -> None:

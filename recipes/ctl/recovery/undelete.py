@@ -13,7 +13,7 @@ from typing import NamedTuple
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
 from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_losses
-from recipes._undo.moments import local, locate, parse_moment, sighting_at, times_of
+from recipes._undo.moments import local, locate, parse_moment, sighting_of_any, times_of
 from recipes._undo.plan import Fate, Reversal, make_plan, plan_for_loss
 from recipes._undo.writing import UndoWriter
 from recipes.client.client import Client
@@ -140,7 +140,7 @@ async def _revision_before(invocation: Invocation, client: Client) -> tuple[int,
     except ValueError as error:
         raise bad_args(f"--before {text}: {error}") from None
     try:
-        sighting = await sighting_at(client, invocation.args[0], moment, await locate(client, moment))
+        sighting = await sighting_of_any(client, invocation.args[0], moment)
     except LookupError as error:
         raise LookupError(f"no revision is known for {local(moment)}: {error}. Find it with --list") from None
     early = moment - sighting.unix_ms / 1000

@@ -238,6 +238,21 @@ def test_the_keyboard_stays_when_a_page_changes_around_it(
     assert browser.focused == "Edit"
 
 
+def test_deleted_keys_come_back_on_a_phone(
+    browser: Browser, console: Console, node: EmbeddedNode, namespace: str
+) -> None:
+    key = namespace + "long" * 30
+    with Client(node.endpoint, timeout=30) as store:
+        store.put(key, "precious")
+        store.delete(key)
+        browser.open(f"{console(node.endpoint)}/keys?below={namespace}", width=PHONE)
+        for button in ("Deleted keys", "Bring back…", "Bring back"):
+            browser.click(button)
+            assert browser.width <= PHONE
+        browser.see("Brought back 1 key.")
+        assert store.get(key).text == "precious"
+
+
 def test_the_menu_works_by_keyboard_on_a_phone(browser: Browser, url: str, namespace: str) -> None:
     browser.open(f"{url}/services?in={namespace}", width=PHONE)
     assert not browser.find("//nav").is_displayed()
