@@ -17,7 +17,7 @@ from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from kvserver.proto import election_pb2, health_pb2, lock_pb2, rpc_pb2, times_pb2
+from kvserver.proto import election_pb2, healing_pb2, health_pb2, lock_pb2, rpc_pb2, times_pb2
 from kvserver.wire.client import ClientStream, GrpcError
 from recipes._base.arguments import in_seconds
 from recipes.client.channel import Channel
@@ -190,6 +190,23 @@ class ClusterRpc:
         )
         self.member_promote = UnaryCall(
             channel, b"/etcdserverpb.Cluster/MemberPromote", rpc_pb2.MemberPromoteRequest, rpc_pb2.MemberPromoteResponse
+        )
+
+
+class HealingRpc:
+    """A cluster that heals itself; genuine etcd answers UNIMPLEMENTED."""
+
+    def __init__(self, channel: Channel) -> None:
+        self.report = UnaryCall(
+            channel,
+            b"/kvserverpb.Healing/Report",
+            healing_pb2.ReportRequest,
+            healing_pb2.ReportResponse,
+            read_only=True,
+            local=True,
+        )
+        self.resize = UnaryCall(
+            channel, b"/kvserverpb.Healing/Resize", healing_pb2.ResizeRequest, healing_pb2.ReportResponse
         )
 
 
@@ -381,6 +398,7 @@ class Rpc:
         self.kv = KvRpc(channel)
         self.lease = LeaseRpc(channel)
         self.cluster = ClusterRpc(channel)
+        self.healing = HealingRpc(channel)
         self.maintenance = MaintenanceRpc(channel)
         self.auth = AuthRpc(channel)
         self.lock = LockRpc(channel)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from kvserver.proto.healing_pb2 import ReportResponse
 from kvserver.security.expiry import URGENT_DAYS, in_words
 from recipes.client.maintenance import MemberStatus
 from recipes.console.monitor import Reading, Trouble
@@ -46,10 +47,14 @@ class Concern:
     about: Mapping[str, str] = field(default_factory=dict)
 
 
-def concerns(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> list[Concern]:
+def concerns(
+    readings: Sequence[Reading], alarms: Sequence[Trouble], healing: ReportResponse | None = None
+) -> list[Concern]:
     """Return what needs attention, the worst first."""
+    healing = healing or ReportResponse()
     found = [
-        *_members(readings),
+        *_members(readings, has_spares=healing.size > 0),
+        *(Concern("warn", "The cluster waits", f"{reason}.", "/members") for reason in healing.waiting),
         *_alarms(readings, alarms),
         *_data(readings),
         *_pace(readings),
@@ -73,7 +78,7 @@ def _statuses(readings: Sequence[Reading]) -> Iterator[tuple[Reading, MemberStat
             yield reading, reading.status
 
 
-def _members(readings: Sequence[Reading]) -> Iterator[Concern]:
+def _members(readings: Sequence[Reading], *, has_spares: bool) -> Iterator[Concern]:
     voters = [reading for reading in readings if not reading.member.is_learner]
     silent = [reading for reading in voters if reading.status is None]
     answering = [status for _, status in _statuses(voters)]
@@ -100,7 +105,7 @@ def _members(readings: Sequence[Reading]) -> Iterator[Concern]:
         )
         yield Concern("bad" if spare <= 0 else "warn", f"{_name(reading)} does not answer", f"Start it again. {after}")
     for reading, status in _statuses(readings):
-        if status.is_learner:
+        if status.is_learner and not has_spares:
             advice = "It has no vote yet. Promote it once it has caught up."
             yield Concern("info", f"{_name(reading)} is a learner", advice, "/members")
     if len({status.version for _, status in _statuses(readings)}) > 1:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 import orjson
 from tornado.httpclient import AsyncHTTPClient, HTTPError
 
+from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
 from recipes.client.certificates import ending_soon
 from recipes.client.client import Client
 from recipes.client.clock import now
@@ -35,7 +36,7 @@ ANSWER_SECONDS_MAX = 1.5
 """A member that takes longer counts as silent."""
 
 MEMBERS_SECONDS = 10.0
-"""How often the list of members is read."""
+"""How often the list of members is read; at every look if the cluster changes it by itself."""
 
 CERTIFICATES_SECONDS = 60.0
 """How often a member is asked about its certificates."""
@@ -110,6 +111,7 @@ class Monitor:
 
     Attributes:
         readings: Each member at the last look.
+        healing: What a cluster that heals itself reports; empty for any other.
         samples: The cluster over the last ten minutes, oldest first.
         timeline: When revisions were written.
         error: Why nothing can be seen at all, None when something can.
@@ -127,6 +129,7 @@ class Monitor:
         self._endings: dict[str, tuple[float, Mapping[str, float]]] = {}
         self._task: asyncio.Task[None] | None = None
         self.readings: Sequence[Reading] = ()
+        self.healing = ReportResponse()
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self.timeline = Timeline()
         self.error: ClientError | None = None
@@ -216,7 +219,8 @@ class Monitor:
                 logger.exception("the members could not be looked at")
 
     async def _look(self) -> None:
-        if now() - self._listed_at >= MEMBERS_SECONDS:
+        is_due = self.healing.size or now() - self._listed_at >= MEMBERS_SECONDS
+        if is_due:
             await self._list_members()
         known = {url for member in self._members for url in self._places(member)}
         unknown = () if self._members else tuple(url for url in self._connection.endpoints if url not in known)
@@ -235,6 +239,20 @@ class Monitor:
             self.silence.clear()
         else:
             self.silence.set()
+        if is_due:
+            self.healing = await self._ask_healing()
+
+    async def _ask_healing(self) -> ReportResponse:
+        for reading in self.readings:
+            if reading.kvserver:
+                try:
+                    return await self._clients[reading.url].rpc.healing.report(
+                        ReportRequest(), timeout=ANSWER_SECONDS_MAX
+                    )
+                except ClientError as error:
+                    logger.debug("%s gives no report on healing: %s", reading.url, error)
+                    break
+        return ReportResponse()
 
     async def _list_members(self) -> None:
         try:

@@ -270,13 +270,31 @@ def _member() -> Command:
                 "recipes.ctl.etcdctl.member:list_members",
                 flags=(Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),),
                 long="With --write-out=simple, one line a member: ID, status, name, peer addresses, client addresses, "
-                "is learner.",
+                "is learner.\nA cluster that heals itself adds the role and how long a member has been silent, and "
+                "says on standard error what it waits for.",
             ),
             Command(
                 "promote <memberID>",
                 "Promotes a non-voting member in the cluster",
                 "recipes.ctl.etcdctl.member:promote",
                 long="Makes a learner that has caught up a voting member.",
+            ),
+        ),
+        group=CLUSTER,
+    )
+
+
+def _cluster() -> Command:
+    return Command(
+        "cluster <subcommand>",
+        "Commands for a cluster that heals itself (kvserver only)",
+        children=(
+            Command(
+                "resize <voters>",
+                "Sets how many members vote",
+                "recipes.ctl.etcdctl.healing:resize",
+                long="Spares are promoted two at a time; voters beyond the number become spares. 'member list' shows "
+                "how far that is.",
             ),
         ),
         group=CLUSTER,
@@ -608,6 +626,7 @@ def build(program: str = "kvctl") -> Command:
             Command("version", f"Prints the version of {program}", "recipes.ctl.etcdctl.version:run", group=UTILITY),
             _lease(),
             _member(),
+            _cluster(),
             _snapshot(),
             Command(
                 "lock <lockname> [exec-command arg1 arg2 ...]",

@@ -22,7 +22,7 @@ async def show(visit: Visit) -> Page:
     monitor = visit.monitor
     monitor.check()
     kinds, others = await _applications(visit) if monitor.leader is not None else ([], [])
-    about_members = concerns(monitor.readings, monitor.alarms)
+    about_members = concerns(monitor.readings, monitor.alarms, monitor.healing)
     found = worst_first((*about_members, *(concern for kind in kinds for concern in kind.concerns)))
     samples = list(monitor.samples)
     seconds = INTERVAL_SECONDS * SAMPLES_MAX

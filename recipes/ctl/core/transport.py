@@ -392,7 +392,7 @@ class Client:
         """Call a unary method.
 
         Args:
-            method: ``Service/Method`` of ``etcdserverpb``.
+            method: ``Service/Method`` of ``etcdserverpb``, or a whole path.
             request: The request.
             response_type: The answer's type.
             timeout: Seconds for all of it, pauses and repetitions included; None for as long as it takes.
@@ -400,7 +400,7 @@ class Client:
         Raises:
             CallError: it failed.
         """
-        path = b"/etcdserverpb." + method.encode()
+        path = (method if method.startswith("/") else f"/etcdserverpb.{method}").encode()
         payload = request.SerializeToString()
         if len(payload) > self._request_bytes_max:
             text = f"trying to send message larger than max ({len(payload)} vs. {self._request_bytes_max})"

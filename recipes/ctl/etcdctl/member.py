@@ -12,6 +12,7 @@ from recipes.ctl.core.flags import linearizable
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError
+from recipes.ctl.etcdctl.healing import AFTERWORD_SECONDS, fetch_report, print_members, print_waiting
 
 Response = TypeVar("Response", bound=Message)
 
@@ -23,15 +24,17 @@ def _call(invocation: Invocation, method: str, request: Message, response_type: 
         raise CommandError(EXIT_ERROR, str(error)) from None
 
 
-def _members(invocation: Invocation, *, is_linearizable: bool = True) -> rpc_pb2.MemberListResponse:
-    request = rpc_pb2.MemberListRequest(linearizable=is_linearizable)
-    return _call(invocation, "MemberList", request, rpc_pb2.MemberListResponse)
-
-
 def list_members(invocation: Invocation) -> None:
     """Print the members."""
-    response = _members(invocation, is_linearizable=linearizable(invocation.flags))
-    invocation.printer().member_list(response)
+    request = rpc_pb2.MemberListRequest(linearizable=linearizable(invocation.flags))
+    try:
+        response = invocation.client().call(
+            "Cluster/MemberList", request, rpc_pb2.MemberListResponse, invocation.timeout
+        )
+    except CallError as error:
+        print_waiting(invocation, fetch_report(invocation, AFTERWORD_SECONDS))
+        raise CommandError(EXIT_ERROR, str(error)) from None
+    print_members(invocation, response)
 
 
 def add(invocation: Invocation) -> None:

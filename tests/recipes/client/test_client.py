@@ -223,7 +223,7 @@ async def test_raw_rpc(kv: Client) -> None:
 
 
 async def test_raw_rpcs_are_those_of_the_protocol() -> None:
-    from kvserver.proto import election_pb2, health_pb2, lock_pb2
+    from kvserver.proto import election_pb2, healing_pb2, health_pb2, lock_pb2
 
     client = Client("127.0.0.1:1")
     bound: dict[str, UnaryCall] = {}  # type: ignore[type-arg]
@@ -233,7 +233,7 @@ async def test_raw_rpcs_are_those_of_the_protocol() -> None:
                 bound[call.path.decode()] = call
     unary = {
         f"/{service.full_name}/{method.name}": method
-        for module in (rpc_pb2, lock_pb2, election_pb2, health_pb2)
+        for module in (rpc_pb2, lock_pb2, election_pb2, healing_pb2, health_pb2)
         for service in module.DESCRIPTOR.services_by_name.values()
         for method in service.methods
         if not (method.client_streaming or method.server_streaming)
