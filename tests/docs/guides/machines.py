@@ -76,7 +76,8 @@ def wheels() -> Path:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]
     wanted = settings["build-system"]["requires"] + project["dependencies"]
-    wanted += project["optional-dependencies"]["frameworks"]
+    for extra in ("frameworks", "template", "dns"):
+        wanted += project["optional-dependencies"][extra]
     folder = CACHE / f"wheels-{hashlib.sha256(repr([sys.version, wanted]).encode()).hexdigest()[:12]}"
     if not (folder / "complete").exists():
         folder.mkdir(parents=True, exist_ok=True)
