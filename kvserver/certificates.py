@@ -4,6 +4,8 @@ $ kvserver cert init certs
 $ kvserver cert member certs m1 10.0.0.1
 $ kvserver cert client certs deploy
 $ kvserver cert revoke certs deploy
+
+Without the directory, ``client`` and ``revoke`` are carried out by a cluster that has its own authorities.
 """
 
 from __future__ import annotations
@@ -14,7 +16,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvserver.errors import StartupError
+from kvserver.cluster import commands
+from kvserver.errors import KvError, StartupError
+from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, CertDirectory
 from kvserver.security.settings import client_environment
 
 
@@ -23,14 +27,26 @@ def parser() -> argparse.ArgumentParser:
     command = argparse.ArgumentParser(
         prog="kvserver cert",
         description="Make the certificates of a secure cluster: once two authorities, then one certificate for each "
-        "member and each client.",
+        "member and each client. A cluster started with --join has its own authorities: on a member's machine, "
+        "'client NAME' and 'revoke NAME' need no DIR.",
         epilog="The directory holds the authorities' keys. Keep it on a machine that nobody else uses.",
     )
     steps = command.add_subparsers(dest="step", required=True, metavar="STEP")
 
     def add(name: str, text: str, *, issues: bool = True) -> argparse.ArgumentParser:
         step = steps.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
-        step.add_argument("directory", type=Path, metavar="DIR", help="where all of it is kept")
+        if name in ("client", "revoke"):
+            step.add_argument(
+                "directory",
+                type=Path,
+                metavar="DIR",
+                nargs="?",
+                help="of the authorities; without it, the cluster's own",
+            )
+        else:
+            step.add_argument("directory", type=Path, metavar="DIR", help="where all of it is kept")
+        if name not in ("init", "member"):
+            commands.add_member_flags(step)
         if issues:
             step.add_argument(
                 "--days",
@@ -52,8 +68,11 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="the certificate names no user: the client logs in with a password, as the JSON gateway demands",
     )
+    client.add_argument("--out", metavar="FOLDER", help="where to write what the cluster has signed (NAME)")
     revoke = add("revoke", "revoke all certificates of a client or member", issues=False)
     revoke.add_argument("name", metavar="NAME", help="its name; clients/NAME or members/NAME if there are both")
+    add("save", "save a cluster's own authorities, which are in no backup", issues=False)
+    add("restore", "give a running cluster its authorities, saved or made by init, to sign with", issues=False)
     return command
 
 
@@ -65,8 +84,10 @@ def _days(text: str) -> int:
 
 def _run(options: argparse.Namespace) -> str:
     """Do the step; return what is said of it."""
-    from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, CertDirectory
-
+    if options.directory is None or options.step in ("save", "restore"):
+        return commands.cert(options)
+    if any(vars(options).get(name) for name in ("data_dir", "peer_address", "out")):
+        raise StartupError("--data-dir, --peer-address and --out are for a cluster's own authorities: leave out DIR")
     directory = CertDirectory(options.directory)
     if options.step == "init":
         directory.create(options.days or AUTHORITY_DAYS)
@@ -96,10 +117,16 @@ def _run(options: argparse.Namespace) -> str:
 
 def main(arguments: Sequence[str]) -> int:
     """Run the command with the arguments after ``cert``; return the exit code."""
-    options = parser().parse_args(arguments)
+    command = parser()
+    options, rest = command.parse_known_args(arguments)
+    if options.directory is None and len(rest) == 1 and not rest[0].startswith("-"):
+        # With a flag between DIR and NAME, argparse takes the first word for the name.
+        options.directory, options.name = Path(options.name), rest.pop()
+    if rest:
+        command.error(f"unrecognized arguments: {' '.join(rest)}")
     try:
         sys.stdout.write(_run(options))
-    except (StartupError, OSError) as error:
+    except (StartupError, KvError, OSError) as error:
         sys.stderr.write(f"kvserver cert: {error}\n")
         return 1
     return 0

@@ -46,10 +46,19 @@ _USAGE = """Usage:
   kvserver --port N
     Serve clients on port N and other members on N+1 of this machine, with the data in N.etcd.
 
+  kvserver --join HOST,HOST,HOST --token-file FILE
+    Found a secure cluster with these machines, join it, or come back; the same line everywhere, at every start.
+
+  kvserver token create|list|rotate|revoke
+    Make and revoke the tokens for --join; see kvserver token --help.
+
+  kvserver restore BACKUP
+    Let such a cluster begin anew with a backup; see kvserver restore --help.
+
   kvserver cluster [--size N]
     Run a whole cluster on this machine, for development; see kvserver cluster --help.
 
-  kvserver cert init|member|client|revoke DIR
+  kvserver cert init|member|client|revoke|save|restore
     Make the certificates of a secure cluster; see kvserver cert --help.
 
   kvserver systemd-unit [flags]
@@ -292,7 +301,7 @@ async def serve(config: Config) -> signal.Signals | None:
             from kvserver.console import console_of
 
             try:
-                console = console_of(config, server.client_urls)
+                console = console_of(server.config, server.client_urls)
             except StartupError as error:
                 log.error(str(error))
             else:
@@ -349,6 +358,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from kvserver.development import main as run_cluster
 
         return run_cluster(arguments[1:])
+    if arguments[:1] in (["token"], ["restore"]):
+        from kvserver.cluster.commands import main as run_command
+
+        return run_command(arguments)
     if arguments[:1] == ["cert"]:
         from kvserver.certificates import main as run_cert
 

@@ -359,6 +359,24 @@ PEER_STRANGERS_MAX = 8
 PEER_REFUSALS_NOTED = 1000
 """Refusals remembered so that each is logged once."""
 
+JOIN_TOKEN_FOUNDING_SECONDS = 86_400
+"""How long a new token may found a cluster. Afterwards the loss of all disks is told, and no empty cluster begins."""
+
+JOIN_CONNECT_SECONDS = 2.0
+"""How long a machine that looks for its cluster waits for a connection, and again for its answer, in each round."""
+
+JOIN_REQUEST_SECONDS = 30.0
+"""How long a request to join, or a command about tokens and certificates, may take: several writes and an election."""
+
+JOIN_PAUSE_SECONDS_MIN, JOIN_PAUSE_SECONDS_MAX = 0.03, 1.0
+"""The pause between those rounds, which grows while nothing changes."""
+
+JOIN_CONNECTIONS_MAX = 100
+"""Connections of joining machines that are served at a time; more are closed, and their machines ask again."""
+
+JOIN_UPKEEP_SECONDS = 0.5
+"""How often a member looks whether its certificates, revocation lists and keys are current."""
+
 PEER_DIAL_SECONDS = 5.0
 """From dialling a member to its answer: five round trips of a bad link."""
 

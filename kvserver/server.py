@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import sys
 from contextlib import AsyncExitStack
 from functools import partial
 from math import inf
 from pathlib import Path
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.api import build_methods
@@ -28,6 +30,7 @@ from kvserver.config import STREAMS_UNLIMITED, Config
 from kvserver.errors import MemberRemovedError, StartupError
 from kvserver.flags import address_of
 from kvserver.metrics import Metrics
+from kvserver.node.core import leader_calls
 from kvserver.node.corruption import CorruptionChecks
 from kvserver.node.revision_times import RevisionTimes
 from kvserver.node.service import NodeService
@@ -35,7 +38,9 @@ from kvserver.node.shell.crash_points import CrashPoints
 from kvserver.node.shell.monitor import Monitor, node_samples
 from kvserver.node.shell.runner import Runner
 from kvserver.node.shell.slow_requests import SlowRequests
+from kvserver.node.start import founding
 from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
+from kvserver.node.start.data_dir import CLUSTER_FOLDER
 from kvserver.node.start.founding import ClusterView, encode_members, is_expected
 from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.runtime import Clock, Rng, SystemClock, system_rng
@@ -45,6 +50,9 @@ from kvserver.storage import FileSystem, OsFileSystem
 from kvserver.web import WebServer
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import GrpcServer
+
+if TYPE_CHECKING:
+    from kvserver.cluster.attendant import Attendant
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +77,12 @@ class Server:
         rng: Rng | None = None,
         crash_points: CrashPoints | None = None,
     ) -> None:
+        self._given = config
         self.config = config
+        """What it runs with; ``--join`` fills in name, URLs and certificates at the start."""
+        self._attendant: Attendant | None = None
+        self._rejoining: asyncio.Task[None] | None = None
+        self._is_serving = False
         self._fs = fs or OsFileSystem()
         self._clock = clock or SystemClock()
         self._rng = rng or system_rng()
@@ -102,16 +115,36 @@ class Server:
             )
         self._closed = loop.create_future()
         try:
+            await self._start(was_removed=False)
+        except BaseException:
+            self._set_closed()
+            raise
+
+    async def _start(self, *, was_removed: bool) -> None:
+        """Start the member; with ``--join`` a new one whenever it turns out to have been removed."""
+        while True:
+            try:
+                return await self._start_member(was_removed=was_removed)
+            except MemberRemovedError:
+                if not self._given.join:
+                    raise
+                was_removed = True
+
+    async def _start_member(self, *, was_removed: bool) -> None:
+        try:
             if self.config.backup_dir:
                 from kvserver.backups import check_directory
 
                 await asyncio.to_thread(check_directory, Path(self.config.backup_dir))
             signed_tokens = SignedTokens.configured(self.config.auth_token)
+            identity = None
+            if self._given.join:
+                self.config, identity = await self._load_attendant().find_place(was_removed=was_removed)
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
             await expiries.look()  # first: with an expired certificate a member never finds the others
             self._watching = asyncio.create_task(expiries.run())
-            config = await self._take_place(credentials)
+            config = await self._take_place(credentials, identity)
             network = self._network
             assert network is not None
             assembly = self._assembly
@@ -179,6 +212,12 @@ class Server:
                 is_removed=lambda member_id: machine.membership.is_removed(member_id),
                 on_removed=runner.end_removed,
             )
+            engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
+            if self._attendant is not None:
+                self._attendant.attend(config, engine, metrics, runner.end_removed)
+            else:
+                machine.on_settings = self._attend_if_wanted
+                self._attend_if_wanted()
             checks = CorruptionChecks(engine, config.request_timeout_seconds)
             runner.start()
             waiting = asyncio.create_task(_report_waiting(config))
@@ -204,13 +243,16 @@ class Server:
                 metrics.add_source(backups.samples)
                 self._backing_up = asyncio.create_task(backups.run())
             self._sighting = asyncio.create_task(revision_times.run())
+            if engine.knows_removed and self._given.join:
+                raise MemberRemovedError("the member was removed while it started")
             web.start()
         except BaseException:
-            await self.stop()
+            await self._stop_member()
             raise
+        self._is_serving = True
         log.info("ready to serve client requests")
 
-    async def _take_place(self, credentials: Credentials) -> Config:
+    async def _take_place(self, credentials: Credentials, identity: founding.Identity | None) -> Config:
         """Find out who this member is, take its peer ports and open its data directory.
 
         The others are asked before anything listens here, or members that begin together would wait for each other.
@@ -219,17 +261,18 @@ class Server:
             The configuration with the real peer ports.
         """
         config = self.config
-        view = await self._ask_others(config, credentials)
+        view = None if identity else await self._ask_others(config, credentials)
         self._network = network = Network(
             config.peer_listen_urls,
             clock=self._clock,
             rng=self._rng,
             credentials=credentials,
             reuse_port=config.socket_reuse_port,
+            join=self._take_joining,
         )
         network.bind()
         config = config.with_bound_peers(network.urls)
-        self._assembly = assemble(config, self._fs, self._rng, view)
+        self._assembly = assemble(config, self._fs, self._rng, view, identity)
         return config
 
     async def _ask_others(self, config: Config, credentials: Credentials) -> ClusterView | None:
@@ -246,6 +289,18 @@ class Server:
 
     async def stop(self) -> None:
         """Stop serving, end what runs, close the log; safe to call twice."""
+        self._is_serving = False
+        rejoining, self._rejoining = self._rejoining, None
+        try:
+            if rejoining is not None:
+                rejoining.cancel()
+                await asyncio.wait((rejoining,))
+            await self._stop_member()
+        finally:
+            self._set_closed()
+
+    async def _stop_member(self) -> None:
+        attendant, self._attendant = self._attendant, None
         tasks = [
             task for task in (self._checking, self._backing_up, self._sighting, self._watching) if task is not None
         ]
@@ -255,7 +310,8 @@ class Server:
         runner, self._runner = self._runner, None
         assembly, self._assembly = self._assembly, None
         async with AsyncExitStack() as stack:  # all of it, whatever fails
-            stack.callback(self._set_closed)
+            if attendant is not None:
+                stack.callback(attendant.close)
             if assembly is not None:
                 stack.callback(assembly.data_dir.lock.release)
                 stack.callback(assembly.data_dir.wal.close)
@@ -271,6 +327,8 @@ class Server:
                 stack.callback(assembly.engine.stop)
             for task in tasks:
                 task.cancel()
+            if attendant is not None:
+                await attendant.stop()
             if web is not None:  # first, so that no client is refused what it could have asked of another member
                 await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
@@ -318,10 +376,50 @@ class Server:
 
     # -- inside ---------------------------------------------------------------------------------------------------
 
+    def _load_attendant(self) -> Attendant:
+        from kvserver.cluster.attendant import Attendant  # most nodes have no token, and start sooner without it
+
+        self._attendant = Attendant(self._given, self._clock, self._rng)
+        return self._attendant
+
+    def _attend_if_wanted(self, *, is_asked: bool = False) -> None:
+        """Let a member without ``--join`` take part, once its cluster has a token or a command here asks for one."""
+        if self._attendant or not (self._assembly and self._network and self._web and self._runner):
+            return
+        engine = self._assembly.engine
+        if engine.machine.membership.settings or (is_asked and (self.config.data_path / CLUSTER_FOLDER).exists()):
+            config = self.config.with_bound_peers(self._network.urls)
+            try:
+                self._load_attendant().attend(config, engine, self._web.metrics, self._runner.end_removed)
+            except (StartupError, OSError):
+                log.exception("this member no longer looks after its cluster; restart it")
+
+    def _take_joining(self, sock: socket.socket, peer: str) -> None:
+        self._attend_if_wanted(is_asked=True)
+        if self._attendant is None:
+            sock.close()
+        else:
+            self._attendant.take(sock, peer)
+
+    async def _rejoin(self) -> None:
+        try:
+            await self._stop_member()
+            await self._start(was_removed=True)
+        except Exception as error:
+            self._set_failed(error)
+
     def _failed(self, web: WebServer, error: StartupError) -> None:
         if not isinstance(error, MemberRemovedError):
             # What this member has in memory may not be on its disk: nobody may read it, not even while it stops.
             web.abort()
+        elif self._given.join:
+            if self._is_serving:  # else the start sees the error, or it is stopping
+                self._is_serving = False
+                self._rejoining = asyncio.create_task(self._rejoin())
+            return
+        self._set_failed(error)
+
+    def _set_failed(self, error: Exception) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_exception(error)
             self._closed.exception()  # marks it as seen: not everybody waits

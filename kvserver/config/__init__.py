@@ -90,6 +90,11 @@ class Config(Options):
         return tls.settings(self, "peer-", self.listen_peer_urls, self.data_path)
 
     @property
+    def has_own_peer_certificate(self) -> bool:
+        """Whether the flags say what this member shows to the others, so that no cluster has to sign for it."""
+        return bool(self.peer_cert_file or self.peer_auto_tls)
+
+    @property
     def data_path(self) -> Path:
         """The data directory, ``<name>.etcd`` unless set."""
         return Path(self.data_dir or f"{self.name}.etcd")

@@ -8,7 +8,7 @@ from dataclasses import fields
 from typing import cast
 
 from kvserver import limits
-from kvserver.config import tls
+from kvserver.config import joining, tls
 from kvserver.config.options import LOG_LEVELS, Options
 from kvserver.errors import ConfigError
 from kvserver.flags import Flag, address_of, parse_duration, parse_initial_cluster, parse_url
@@ -49,6 +49,7 @@ def validate(config: Options) -> None:
     _check_choice("metrics", config.metrics, ("basic", "extensive"))
     _check_choice("tls-min-version", config.tls_min_version, tuple(VERSIONS))
     _check_choice("tls-max-version", config.tls_max_version, ("", *VERSIONS))
+    joining.check(config)
     tls.check(config)
     _check_timing(config)
     _check_sizes(config)

@@ -368,6 +368,22 @@ class Options:
         shown="1m",
         aliases=("experimental-compact-hash-check-time",),
     )
+    join: tuple[str, ...] = flag(
+        (),
+        parse_words,
+        OURS,
+        "Peer addresses of the machines, HOST or HOST:PORT: founds their cluster, joins it or comes back, with TLS.",
+    )
+    token_file: str = flag("", parse_text, OURS, "File with what 'kvserver token create' printed; for --join.")
+    cluster_size: int = flag(
+        0, parse_unsigned, OURS, "Number of machines that found the cluster, where --join is one DNS name for all."
+    )
+    replace_after: float = flag(
+        300.0, parse_duration, OURS, "Silence of a voter after which a spare takes its place (0: never).", shown="5m"
+    )
+    tls_san: tuple[str, ...] = flag(
+        (), parse_words, OURS, "Further names and addresses for the certificate that the cluster signs for this member."
+    )
     cert_dir: str = flag(
         "", parse_text, OURS, "Folder that 'kvserver cert member' wrote: sets the certificate files of both sides."
     )

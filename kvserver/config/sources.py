@@ -10,10 +10,11 @@ import string
 from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 
+from kvserver.config.joining import CLIENT_PORT, listen_defaults
 from kvserver.config.misread import with_places_in_use
 from kvserver.config.options import DEFAULT_CLIENT_URL, FLAGS, Options
 from kvserver.errors import ConfigError
-from kvserver.flags import FALSE, FEATURE_GATES, IGNORED, TRUE, Given, UsageError, parse_feature_gates
+from kvserver.flags import FALSE, FEATURE_GATES, IGNORED, TRUE, Given, UsageError, parse_feature_gates, parse_words
 
 ENVIRONMENT_PREFIXES = ("ETCD_", "KVSERVER_")
 FEATURE_GATES_FLAG = "feature-gates"
@@ -152,6 +153,10 @@ def _read_file(path: str) -> tuple[Given, dict[str, str]]:
     return given, formerly
 
 
+def _joins(given: Given) -> bool:
+    return "join" in given and bool(parse_words(given["join"][0]))
+
+
 def _with_port(given: Given) -> Given:
     """Return the values with those that ``--port`` stands for; a flag of its own counts more."""
     if PORT_FLAG not in given:
@@ -172,8 +177,10 @@ def _with_port(given: Given) -> Given:
         "advertise-client-urls": clients,
         "listen-peer-urls": peers,
         "initial-advertise-peer-urls": peers,
-        "data-dir": f"{port}.etcd",
     }
+    if _joins(given):
+        meant = listen_defaults(given["join"][0], port)
+    meant["data-dir"] = f"{port}.etcd"
     return {**{name: (value, where) for name, value in meant.items()}, **given}
 
 
@@ -222,6 +229,9 @@ def _parse(given: Given, notices: list[str]) -> dict[str, object]:
         values[field_name], written[field_name] = value, where
         if flag.idle and value != Options.__dataclass_fields__[field_name].default:
             notices.append(f"{where} has no effect in this version: {flag.idle}")
+    if _joins(given):  # what it advertises is known once it has found its cluster
+        defaults = listen_defaults(given["join"][0], CLIENT_PORT)
+        return {**{FLAGS[name][0]: (url,) for name, url in defaults.items()}, **values}
     if "listen_client_urls" in values and "advertise_client_urls" not in values:
         raise ConfigError(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly "

@@ -61,6 +61,8 @@ def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
     if (names := _allowed(config, side, "cn")) and (hosts := _allowed(config, side, "hostname")):
         flags = f"--{side or 'client-'}cert-allowed-cn and --{side or 'client-'}cert-allowed-hostname"
         raise ConfigError(f"{flags} are mutually exclusive (cns={','.join(names)}, hostnames={','.join(hosts)})")
+    if config.join and not (config.peer_cert_file or config.peer_auto_tls):
+        return  # the cluster signs what is missing
     for url in urls:
         if address_of(url).secure and not cert and not getattr(config, side.replace("-", "_") + "auto_tls"):
             raise ConfigError(
@@ -80,9 +82,11 @@ def notices(config: Options) -> list[str]:
         if plain and (cert or is_generated):
             flag = f"--{side}{'cert-file' if cert else 'auto-tls'}"
             found.append(f"{plain[0]} is plain, though {flag} is given: who connects there needs no certificate")
+        elif plain and config.join and not side:
+            found.append(f"{plain[0]} is plain, though --join is given: who connects there needs no certificate")
         if cert and is_generated:
             found.append(f"ignoring --{side}auto-tls since certs given")
-    if config.client_cert_auth and not config.trusted_ca_file:
+    if config.client_cert_auth and not (config.trusted_ca_file or (config.join and not config.peer_cert_file)):
         found.append("--client-cert-auth without --trusted-ca-file accepts what any authority of this system issued")
     if config.client_cert_file and not config.console:
         found.append("--client-cert-file has no effect without --console: nothing else connects to this node")

@@ -34,6 +34,7 @@ from kvserver.raft import Message, MessageType
 from kvserver.runtime import Clock, Rng
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
+from kvserver.web.listener import Handover
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ class Network:
         clock: monotonic time.
         rng: jitter of reconnecting.
         reuse_port: set SO_REUSEPORT.
+        join: takes the connections of machines with a join token.
     """
 
     def __init__(
@@ -57,9 +59,10 @@ class Network:
         rng: Rng,
         credentials: Credentials | None = None,
         reuse_port: bool = False,
+        join: Handover | None = None,
     ) -> None:
         self._credentials = credentials or Credentials(TlsSettings(flags="peer-"), connects=True)
-        self._port = PeerPort(listen_urls, self._credentials, reuse_port=reuse_port)
+        self._port = PeerPort(listen_urls, self._credentials, reuse_port=reuse_port, join=join)
         self._clock = clock
         self._rng = rng
         self._identity: Identity | None = None

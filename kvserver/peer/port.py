@@ -32,7 +32,7 @@ from kvserver.peer.codec import PROTOCOL
 from kvserver.peer.identity import CLUSTER_HEADER, MESSAGES_PATH, SNAPSHOTS_PATH, Caller, Identity, RefusedError
 from kvserver.security.credentials import Credentials
 from kvserver.version import version_page
-from kvserver.web.listener import Listener
+from kvserver.web.listener import Handover, Listener
 
 log = logging.getLogger(__name__)
 
@@ -73,15 +73,19 @@ class PeerPort:
         urls: where.
         credentials: for the encrypted ones.
         reuse_port: set SO_REUSEPORT.
+        join: takes the connections of machines with a join token.
     """
 
-    def __init__(self, urls: tuple[str, ...], credentials: Credentials, *, reuse_port: bool = False) -> None:
+    def __init__(
+        self, urls: tuple[str, ...], credentials: Credentials, *, reuse_port: bool = False, join: Handover | None = None
+    ) -> None:
         self._streams: weakref.WeakSet[IOStream] = weakref.WeakSet()
         self._listener = Listener(
             "listen-peer-urls",
             urls,
             grpc=None,
             http=self._serve,
+            join=join,
             credentials=credentials,
             open_connections=self._open_connections,
             connections_max=limits.PEER_CONNECTIONS_MAX,

@@ -37,6 +37,8 @@ MEMBER_DAYS = range(CERTIFICATE_DAYS, 366, -1)
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 """In each member's certificate, so that programs on its machine reach it there."""
 
+ISSUED = "issued.txt"
+
 _CERTIFICATES = {"clients": "client.crt", "members": MEMBER_FILES["cert_file"]}
 """The certificate in each holder's folder, by the folder above."""
 
@@ -51,7 +53,7 @@ class CertDirectory:
         self.path = path
         self.members_ca = path / "members-ca.crt"
         self.clients_ca = path / "clients-ca.crt"
-        self._issued = path / "issued.txt"
+        self._issued = path / ISSUED
 
     def create(self, days: int = AUTHORITY_DAYS) -> None:
         """Make the two authorities.
@@ -78,7 +80,7 @@ class CertDirectory:
         named = list(hosts) or _hosts_of(certificate)
         if not named:
             raise StartupError(f"{name} has no certificate yet: name the hosts or addresses where others reach it")
-        hosts = list(dict.fromkeys((*map(_host, named), *LOCAL_HOSTS)))
+        hosts = member_hosts(named)
         issued = self._authority(self.members_ca).issue(name, hosts, is_server=True, days=days)
         return self._write(folder, issued, certificate, folder / MEMBER_FILES["key_file"])
 
@@ -143,8 +145,7 @@ class CertDirectory:
                 replace_file(folder / name, (self.path / name).read_bytes())
 
     def _folder(self, kind: str, name: str) -> Path:
-        if not _NAME.fullmatch(name):
-            raise StartupError(f"{name!r} cannot be the name of a folder: letters, digits and ._@- are allowed")
+        check_name(name)
         return self.path / kind / name
 
     def _authority(self, certificate: Path) -> Authority:
@@ -162,6 +163,17 @@ class CertDirectory:
             (folder / self.clients_ca.name).write_bytes(self.clients_ca.read_bytes())
             self._copy_revoked(folder)
         return folder
+
+
+def check_name(name: str) -> None:
+    """Raise ``StartupError`` for a name that a certificate's holder cannot have."""
+    if not _NAME.fullmatch(name):
+        raise StartupError(f"{name!r} cannot be the name of a folder: letters, digits and ._@- are allowed")
+
+
+def member_hosts(named: Sequence[str]) -> list[str]:
+    """Return the hosts of a member's certificate: these and the local ones. A URL is a ``StartupError``."""
+    return list(dict.fromkeys((*map(_host, named), *LOCAL_HOSTS)))
 
 
 def _serial_of(certificate: bytes) -> int:

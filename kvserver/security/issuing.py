@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -51,7 +52,9 @@ class Authority:
         """Make a new authority; return it with what has to be kept of it."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject(name)
-        builder = _builder(subject, subject, key, days).add_extension(_usage(signs_others=True), critical=True)
+        builder = _builder(subject, subject, key.public_key(), days).add_extension(
+            _usage(signs_others=True), critical=True
+        )
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         certificate = builder.sign(key, hashes.SHA256())
         return cls(certificate, key), _issued(certificate, key)
@@ -64,27 +67,48 @@ class Authority:
             StartupError: they cannot be read; names the file.
         """
         try:
-            loaded = x509.load_pem_x509_certificate(certificate.read_bytes())
-            secret = serialization.load_pem_private_key(key.read_bytes(), password=None)
+            return cls.from_pem(certificate.read_bytes(), key.read_bytes(), (str(certificate), str(key)))
         except OSError as error:
             raise StartupError(f"{error.filename}: {(error.strerror or str(error)).lower()}") from error
+
+    @classmethod
+    def from_pem(cls, certificate: bytes, key: bytes, names: tuple[str, str]) -> Authority:
+        """Return the authority of a certificate and its key; ``names`` are those of their files.
+
+        Raises:
+            StartupError: they are something else.
+        """
+        try:
+            loaded = x509.load_pem_x509_certificate(certificate)
+            secret = serialization.load_pem_private_key(key, password=None)
         except (ValueError, TypeError) as error:
-            raise StartupError(f"{certificate} and {key} do not hold an authority: {error}") from error
+            raise StartupError(f"{names[0]} and {names[1]} do not hold an authority: {error}") from error
         if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != loaded.public_key():
-            raise StartupError(f"{key} is not the key of {certificate}")
+            raise StartupError(f"{names[1]} is not the key of {names[0]}")
         return cls(loaded, secret)
 
     def issue(self, name: str, hosts: Sequence[str], *, is_server: bool, days: int, names_user: bool = True) -> Issued:
-        """Issue a certificate.
+        """Issue a certificate with a new key; the arguments are those of :meth:`sign`."""
+        key = new_key()
+        signed = self.sign(public_key_of(key), name, hosts, is_server=is_server, days=days, names_user=names_user)
+        return Issued(signed, key)
+
+    def sign(
+        self, public_key: bytes, name: str, hosts: Sequence[str], *, is_server: bool, days: int, names_user: bool = True
+    ) -> bytes:
+        """Return a certificate in PEM form.
 
         Args:
+            public_key: the holder's, of an elliptic curve, in PEM form; anything else is a ``ValueError``.
             name: whose it is.
             hosts: host names and IP addresses that it is for.
             is_server: whether the holder also accepts connections; all may open them.
             days: how long it is valid, but never longer than the authority itself.
             names_user: whether the name is the common name, which makes a client the user of that name.
         """
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = serialization.load_pem_public_key(public_key)
+        if not isinstance(key, ec.EllipticCurvePublicKey):
+            raise ValueError("the key to be signed is not of an elliptic curve")
         until = self._certificate.not_valid_after_utc
         subject = _subject(name) if names_user else _subject(name, NameOID.ORGANIZATIONAL_UNIT_NAME)
         builder = _builder(subject, self._certificate.subject, key, days, until)
@@ -95,7 +119,7 @@ class Authority:
         if hosts:
             builder = builder.add_extension(_alternatives(hosts), critical=False)
         builder = builder.add_extension(self._identifier(), critical=False)
-        return _issued(builder.sign(self._key, hashes.SHA256()), key)
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def revoke(self, serials: Iterable[int], former: bytes = b"") -> bytes:
         """Return the list, in PEM form, of certificates that this authority does not vouch for any more.
@@ -121,11 +145,38 @@ class Authority:
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
+def new_key() -> bytes:
+    """Return a new private key in PEM form."""
+    return _pem_of(ec.generate_private_key(ec.SECP256R1()))
+
+
+def public_key_of(key: bytes) -> bytes:
+    """Return the public half of a private key, both in PEM form."""
+    public = serialization.load_pem_private_key(key, password=None).public_key()
+    return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def is_certificate_of(certificate: bytes, public_key: bytes, authority: bytes) -> bool:
+    """Return whether an authority has signed a certificate for a key, however long ago; all in PEM form."""
+    loaded = x509.load_pem_x509_certificate(certificate)
+    try:
+        loaded.verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
+    except (ValueError, InvalidSignature):
+        return False
+    return loaded.public_key() == serialization.load_pem_public_key(public_key)
+
+
+def renewal_time(certificate: Path, hosts: Sequence[str]) -> datetime | None:
+    """Return when a certificate is two thirds into its life; None if there is none for all these hosts."""
+    found = _read(certificate, hosts)
+    return None if found is None else _renewal_of(found)
+
+
 def self_signed(name: str, hosts: Sequence[str], days: int) -> Issued:
     """Issue a certificate that nobody vouches for; it can be named as its own authority."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(name)
-    builder = _builder(subject, subject, key, days).add_extension(_usage(signs_others=True), critical=True)
+    builder = _builder(subject, subject, key.public_key(), days).add_extension(_usage(signs_others=True), critical=True)
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage([_SERVER, _CLIENT]), critical=False)
     if hosts:
@@ -175,7 +226,7 @@ def _subject(name: str, attribute: x509.ObjectIdentifier = NameOID.COMMON_NAME) 
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int, until: datetime | None = None
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int, until: datetime | None = None
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC).replace(microsecond=0)
     end = now + timedelta(days=days)
@@ -183,11 +234,11 @@ def _builder(
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCK_LEEWAY)
         .not_valid_after(min(end, until) if until else end)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
@@ -216,9 +267,12 @@ def _alternatives(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
 
 
 def _issued(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Issued:
-    return Issued(
-        certificate.public_bytes(serialization.Encoding.PEM),
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+    return Issued(certificate.public_bytes(serialization.Encoding.PEM), _pem_of(key))
+
+
+def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
@@ -228,4 +282,6 @@ def replace_file(path: Path, data: bytes, mode: int = 0o644) -> None:
     temporary.unlink(missing_ok=True)
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
+        file.flush()
+        os.fsync(file.fileno())  # or a power loss could leave an empty file in the place of the old one
     os.replace(temporary, path)

@@ -6,7 +6,8 @@ again after a growing pause, since a peeked socket stays readable) -> handed ove
 deadline, end of file.
 
 A connection to an ``https`` URL goes to ``handshakes`` at once, and comes back to be handed over. Where an ``http`` URL
-names the same port, it goes there when its first byte is that of TLS.
+names the same port, it goes there when its first byte is that of TLS. The peer port always looks first: machines that
+join by a token have a handshake of their own.
 
 Accepting never waits for any connection, and takes a bounded number at one go. It pauses when descriptors run out.
 
@@ -53,9 +54,12 @@ class ListenError(StartupError):
 class _Waiting:
     """An accepted connection that has not shown its protocol."""
 
-    __slots__ = ("deadline", "handshakes", "pause_seconds", "peer", "sock", "timer")
+    __slots__ = ("deadline", "handshakes", "is_plain", "pause_seconds", "peer", "sock", "timer")
 
-    def __init__(self, sock: socket.socket, peer: str, deadline: float, handshakes: Handshakes | None) -> None:
+    def __init__(
+        self, sock: socket.socket, peer: str, deadline: float, handshakes: Handshakes | None, is_plain: bool
+    ) -> None:
+        self.is_plain = is_plain
         self.handshakes = handshakes  # where its port is an encrypted one too
         self.sock = sock
         self.peer = peer
@@ -72,6 +76,7 @@ class Listener:
         urls: where to listen.
         grpc: takes HTTP/2 connections, whatever they carry; None: there is no gRPC here.
         http: takes HTTP/1.1 connections; None: there is no HTTP here.
+        join: takes connections of machines with a join token; if it is the only taker, others are closed silently.
         credentials: for the encrypted ones among the URLs; both kinds may stand side by side, on one port too.
         open_connections: how many connections were handed over and are still open.
         connections_max: accept no more than this many.
@@ -85,6 +90,7 @@ class Listener:
         *,
         grpc: Handover | None,
         http: Handover | None,
+        join: Handover | None = None,
         credentials: Credentials | None = None,
         open_connections: Callable[[], int] = lambda: 0,
         connections_max: int = 1 << 30,
@@ -94,6 +100,7 @@ class Listener:
         self._wanted = tuple(urls)
         self._grpc = grpc
         self._http = http
+        self._join = join
         self._handshakes = Handshakes(credentials, self._hand_over, self._note) if credentials is not None else None
         self._open_connections = open_connections
         self._connections_max = connections_max
@@ -274,10 +281,11 @@ class Listener:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             peer = peer_address(address)
-            if handshakes is not None and listening not in self._plain:
+            is_plain = listening in self._plain
+            if handshakes is not None and not is_plain and self._join is None:
                 handshakes.begin(sock, peer)
                 continue
-            waiting = _Waiting(sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS, handshakes)
+            waiting = _Waiting(sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS, handshakes, is_plain)
             if not self._look(waiting):
                 self._waiting.add(waiting)
                 self._loop.add_reader(sock.fileno(), self._readable, waiting)
@@ -340,7 +348,11 @@ class Listener:
             self._note(waiting.peer, "ended after too little to tell its protocol", first)
             _close(sock)
             return True
-        if protocol == Protocol.TLS and waiting.handshakes is not None:
+        if protocol == Protocol.JOIN and self._join is not None:
+            self._join(sock, waiting.peer)
+        elif self._grpc is None and self._http is None:
+            _close(sock)  # members dial a machine that is none yet
+        elif waiting.handshakes is not None and (protocol == Protocol.TLS or not waiting.is_plain):
             waiting.handshakes.begin(sock, waiting.peer)
         elif protocol == Protocol.TLS:
             self._note(waiting.peer, f"started a TLS handshake, but {PLAIN_PORT}", first)

@@ -7,6 +7,8 @@ _HTTP_FIRSTS = tuple(
     method + b" "
     for method in (b"GET", b"POST", b"PUT", b"HEAD", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
+JOIN_GREETING = b"KVSERVER-JOIN/1\n"
+"""What a machine with a join token begins with on the peer port; see ``cluster.channel``."""
 PEEK_BYTES = 24
 """Enough to tell any of the protocols."""
 
@@ -20,6 +22,7 @@ class Protocol:
     GRPC = "grpc"
     HTTP = "http"
     TLS = "tls"
+    JOIN = "join"
     GARBAGE = "garbage"
 
 
@@ -35,7 +38,9 @@ def recognise(first: bytes) -> str | None:
         return Protocol.GRPC
     if first.startswith(_HTTP_FIRSTS):
         return Protocol.HTTP
-    if _GRPC_FIRST.startswith(first) or any(method.startswith(first) for method in _HTTP_FIRSTS):
+    if first.startswith(JOIN_GREETING):
+        return Protocol.JOIN
+    if any(known.startswith(first) for known in (_GRPC_FIRST, JOIN_GREETING, *_HTTP_FIRSTS)):
         return None
     return Protocol.GARBAGE
 

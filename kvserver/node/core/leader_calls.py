@@ -24,6 +24,14 @@ MEMBER_CHANGE = 32
 """Change the membership: a ConfChange of one member, answered by a MemberListResponse without a header."""
 HASH = 33
 """Hash the state at a revision; see ``node.corruption``. Made to all members, not only to the leader."""
+KNOWS_SETTINGS = 40
+"""Nothing, answered by nothing: a member that knows this call knows ``formats.SETTINGS``. Made to all members."""
+SIGN = 41
+"""Sign certificates or revocation lists; JSON both ways, as are the next two. See ``cluster.signer``."""
+WANT_KEYS = 42
+"""Send the authorities' keys to a voter. Made to all voters."""
+TAKE_KEYS = 43
+"""Keep the authorities' keys. Made to the voter that wanted them."""
 ADMIT = 44
 """Make a machine a spare: an ``Applicant`` of ``cluster.formation``, answered by nothing."""
 REPORT = 45

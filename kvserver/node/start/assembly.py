@@ -43,7 +43,9 @@ def whom_to_ask(config: Config, fs: FileSystem) -> tuple[str, ...]:
     return () if has_log(fs, config.wal_path) else founding.whom_to_ask(config)
 
 
-def assemble(config: Config, fs: FileSystem, rng: Rng, view: ClusterView | None = None) -> Assembly:
+def assemble(
+    config: Config, fs: FileSystem, rng: Rng, view: ClusterView | None = None, identity: Identity | None = None
+) -> Assembly:
     """Open or create the data directory and build the member that it holds.
 
     Args:
@@ -51,11 +53,12 @@ def assemble(config: Config, fs: FileSystem, rng: Rng, view: ClusterView | None 
         fs: the file system.
         rng: randomness for election timeouts.
         view: what the first of :func:`whom_to_ask` that answered said; None if nobody did.
+        identity: who a new member is, where ``--join`` has settled that.
 
     Raises:
         StartupError: the configuration and the directory do not fit, or the directory cannot be used.
     """
-    data_dir = open_data_dir(fs, config.data_path, config.wal_path, partial(_found, config, view))
+    data_dir = open_data_dir(fs, config.data_path, config.wal_path, partial(_found, config, view, identity))
     try:
         return Assembly(_build_engine(config, data_dir, rng), data_dir)
     except BaseException:
@@ -64,14 +67,14 @@ def assemble(config: Config, fs: FileSystem, rng: Rng, view: ClusterView | None 
         raise
 
 
-def _found(config: Config, view: ClusterView | None, snapshotter: Snapshotter) -> Identity:
+def _found(config: Config, view: ClusterView | None, identity: Identity | None, snapshotter: Snapshotter) -> Identity:
     """Work out who a new member is, and give it the data it begins with."""
     if not config.initial_snapshot:
-        return founding.found(config, view)
+        return identity or founding.found(config, view)
     from kvserver.node.start.initial_snapshot import InitialSnapshot, ProgressLog  # most members begin without one
 
     path = config.initial_snapshot
-    return InitialSnapshot(path, progress=ProgressLog(path)).found(config, view, snapshotter)
+    return InitialSnapshot(path, progress=ProgressLog(path), identity=identity).found(config, view, snapshotter)
 
 
 def _build_engine(

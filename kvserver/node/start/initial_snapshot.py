@@ -63,12 +63,14 @@ class InitialSnapshot:
         raise_by: revisions that the store is raised by; see ``interop.contents``.
         needs_digest: whether to refuse a file without a checksum at its end; without one, every value is checked.
         progress: is told how far it is.
+        identity: who the member is, where the founders have agreed on that and on the file.
     """
 
     path: str
     raise_by: int = RAISE_BY
     needs_digest: bool = True
     progress: ProgressCallback = lambda done, total: None
+    identity: Identity | None = None
 
     def found(self, config: Config, view: ClusterView | None, snapshotter: Snapshotter) -> Identity:
         """Save the file's data as the snapshot that this member begins with, and return who the member is.
@@ -95,7 +97,7 @@ class InitialSnapshot:
         with ThreadPoolExecutor(1) as thread:
             digest = thread.submit(self._digest)
             content = (database.stored_digest() or digest.result()) + self.raise_by.to_bytes(8, "big")
-            identity = founding.found(config, view, content)
+            identity = self.identity or founding.found(config, view, content)
             index = len(identity.founders)
 
             def state() -> Iterator[bytes]:

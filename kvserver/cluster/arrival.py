@@ -1,0 +1,244 @@
+"""The shell of ``formation``: a machine without a cluster asks around until it has founded one or is admitted.
+
+The proposer makes the authorities, and each founder stores their keys in one write with its promise. So all founders
+have the keys before the first one starts, and each signs its own certificates. The last write of either way is the
+record with the cluster's id; after a crash before it, the rounds go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvserver import limits
+from kvserver.cluster import addresses
+from kvserver.cluster.authorities import (
+    MACHINE_CERTIFICATES,
+    PUBLIC,
+    SAVED,
+    Authorities,
+    PemFiles,
+    SigningRequest,
+    fingerprint,
+    new_authorities,
+    only,
+)
+from kvserver.cluster.channel import Answerer, Json, call
+from kvserver.cluster.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Promise, Standing
+from kvserver.cluster.home import Home, MachineRecord
+from kvserver.cluster.restoring import Beginning, beginning_of
+from kvserver.cluster.tokens import JoinToken, Verifier
+from kvserver.config import Config
+from kvserver.config.joining import founders_expected
+from kvserver.errors import Code, ConfigError, KvError
+from kvserver.runtime import Clock, Rng
+from kvserver.web.listener import Listener
+
+log = logging.getLogger(__name__)
+
+
+class Arrival:
+    """One machine's way into a cluster.
+
+    Raises:
+        ConfigError: the token cannot be read.
+    """
+
+    def __init__(self, config: Config, home: Home, clock: Clock, rng: Rng) -> None:
+        self._config = config
+        self._home = home
+        self._clock = clock
+        self._rng = rng
+        self._token = JoinToken.read(config.token_file)
+        self._formation: Formation | None = None
+        self._failures: list[str] = []
+        """Why addresses did not answer in this round."""
+
+    async def run(self) -> None:
+        """Return when the machine's record names its cluster.
+
+        Raises:
+            StartupError: waiting would not help; says why.
+        """
+        config = self._config
+        self._home.save(self._home.record)
+        answerer = Answerer(self._home.path, lambda: [self._token.verifier()], self._answer)
+        listener = Listener("listen-peer-urls", config.listen_peer_urls, grpc=None, http=None, join=answerer.take)
+        listener.bind()
+        try:
+            listener.start()
+            await self._rounds()
+        finally:
+            listener.close()
+            await answerer.close()
+
+    async def _rounds(self) -> None:
+        told, pause = "", limits.JOIN_PAUSE_SECONDS_MIN
+        warned_at = self._clock.monotonic()
+        while not self._home.record.cluster_id:
+            try:
+                reason = await self._round()
+            except KvError as error:
+                reason = error.message
+            if not reason:
+                continue
+            if self._clock.monotonic() - warned_at > limits.WAITING_NEWS_SECONDS:
+                warned_at = self._clock.monotonic()
+                log.warning("no cluster yet: %s", reason, extra={"failures": self._failures})
+            elif reason != told:
+                log.info("no cluster yet: %s", reason, extra={"failures": self._failures})
+            pause = min(1.5 * pause, limits.JOIN_PAUSE_SECONDS_MAX) if reason == told else limits.JOIN_PAUSE_SECONDS_MIN
+            told = reason
+            await asyncio.sleep(pause)
+
+    async def _round(self) -> str:
+        """Ask everybody and take one step; return what is waited for, if anything."""
+        config, home = self._config, self._home
+        try:
+            self._token = JoinToken.read(config.token_file)
+        except ConfigError as error:
+            return str(error)  # it is being replaced
+        beginning = await asyncio.to_thread(beginning_of, config, home)
+        if beginning.content != home.record.content:
+            self._begin_anew(beginning.content)
+        urls = await addresses.join_urls(config)
+        size = founders_expected(config)
+        if self._formation is None:
+            peer_urls = addresses.with_scheme(addresses.given_peer_urls(config) or await self._find(urls), secure=True)
+            if not peer_urls:
+                return "this machine does not find itself at an address of --join, and no member of a cluster either"
+            machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
+            self._formation = Formation(
+                machine, size, self._rng, promise=home.record.promise, content=beginning.content
+            )
+        formation = self._formation
+        machine = formation.standing().machine
+        answers = await self._ask(formation.whom_to_ask(urls))
+        standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
+        step = formation.decide(urls, standings, self._hindrance(beginning))
+        if isinstance(step, Promise):
+            await self._promise(step.charter, beginning)
+            formation.promised(step.charter)
+        elif isinstance(step, Found):
+            self._found(step.charter)
+        elif isinstance(step, Join):
+            via = step.via[self._rng.randrange(0, len(step.via))]  # one of them may be cut off from the others
+            await self._join(machine, step.cluster_id, via, answers[via])
+            if beginning.backup and home.record.cluster_id:
+                log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data there")
+        elif size:
+            return step.reason
+        else:
+            return "no member answers, and founding takes an odd number of addresses, or a DNS name and --cluster-size"
+        return ""
+
+    def _begin_anew(self, content: str) -> None:
+        """Take a new id: what was promised or asked for under the old one does not hold."""
+        self._home.save(MachineRecord(content=content))
+        self._formation = None
+
+    def _hindrance(self, beginning: Beginning) -> Hindrance:
+        if beginning.is_restore:
+            if not self._token.fits(fingerprint(beginning.authorities)):
+                raise KvError(
+                    "the token names authorities that were not restored: repeat 'kvserver restore' with --authorities, "
+                    "or give all machines a token from 'kvserver token create --new'"
+                )
+            return Hindrance.NONE
+        if self._home.was_member():
+            return Hindrance.FORMER_MEMBER
+        return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
+
+    async def _ask(self, urls: Sequence[str]) -> dict[str, Json]:
+        """Return how the machines stand that answer, by URL."""
+        self._failures = []
+
+        async def ask(url: str) -> Json | None:
+            try:
+                return await call(url, self._token, {"ask": "standing"}, limits.JOIN_CONNECT_SECONDS)
+            except KvError as error:
+                self._failures.append(error.message)
+                return None
+
+        answers = await asyncio.gather(*map(ask, urls))
+        return {url: answer for url, answer in zip(urls, answers, strict=True) if answer}
+
+    async def _find(self, urls: Sequence[str]) -> list[str]:
+        """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
+        answers = await self._ask(urls)
+        own = [url for url, answer in answers.items() if answer["id"] == self._home.record.id]
+        listen_url = self._config.listen_peer_urls[0]
+        seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
+        return (own or seen)[:1]
+
+    async def _answer(self, request: Json, token: Verifier, host: str) -> Json:
+        record = self._home.record
+        if record.cluster_id:
+            raise KvError(f"{record.name} is starting", Code.UNAVAILABLE)
+        if request["ask"] == "standing":
+            return {"id": record.id, "standing": self._formation and self._formation.standing()}
+        if request["ask"] == "proposal" and record.promise and record.promise.cluster_id == request["cluster_id"]:
+            return {"files": record.proposed[str(record.promise.cluster_id)]}
+        raise KvError("the machine that was asked has begun anew", Code.UNAVAILABLE)
+
+    async def _promise(self, charter: Charter | None, beginning: Beginning) -> None:
+        record = self._home.record
+        proposed = dict(record.proposed)  # earlier ones stay: another founder may turn out to have started
+        if charter is not None:
+            proposed[str(charter.cluster_id)] = await self._authorities_of(charter, beginning)
+        self._home.save(replace(record, promise=charter, proposed=proposed))
+
+    async def _authorities_of(self, charter: Charter, beginning: Beginning) -> PemFiles:
+        proposer = charter.founders[0]
+        if self._config.has_own_peer_certificate:
+            return {}
+        if proposer.id == self._home.record.id:
+            return beginning.authorities or new_authorities(charter.cluster_id)
+        answer = await call(proposer.peer_urls[0], self._token, {"ask": "proposal", "cluster_id": charter.cluster_id})
+        return only(answer["files"], SAVED)
+
+    def _found(self, charter: Charter) -> None:
+        home = self._home
+        machine = next(founder for founder in charter.founders if founder.id == home.record.id)
+        if files := home.record.proposed[str(charter.cluster_id)]:
+            home.write(files | Authorities(files).sign_machine(self._signing_request(machine)))
+        record = self._record(machine, charter.cluster_id)
+        home.save(replace(record, promise=charter, first_token=self._token.verifier().encode()))
+        log.info("founding cluster %x of %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
+
+    async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
+        config, home = self._config, self._home
+        if terms["plain_peers"] and not config.has_own_peer_certificate:
+            machine = replace(machine, peer_urls=addresses.with_scheme(machine.peer_urls, secure=False))
+        needs_certificates = not (terms["plain_peers"] or config.has_own_peer_certificate)
+        has_client_side = config.cert_file or config.auto_tls or addresses.are_plain(config.listen_client_urls)
+        if not (needs_certificates or has_client_side or terms["plain_clients"]):
+            raise ConfigError("the cluster signs no certificates, and serves clients with TLS: give --cert-file")
+        signing = self._signing_request(machine) if needs_certificates else None
+        request = {"ask": "join", "cluster_id": cluster_id, "machine": machine, "signing": signing}
+        answer = await call(url, self._token, request)
+        if "refused" in answer:
+            raise ConfigError(answer["refused"])
+        if "removed" in answer:
+            self._begin_anew(home.record.content)
+            return
+        if needs_certificates:
+            if not self._token.fits(fingerprint(answer["files"])):
+                raise ConfigError(f"--token-file={config.token_file} names another authority than the one at {url}")
+            home.write(only(answer["files"], (*PUBLIC, *MACHINE_CERTIFICATES)))
+            home.drop_keys()  # only now: the cluster has shown that it has them
+        is_plain = terms["plain_clients"] and not needs_certificates
+        home.save(replace(self._record(machine, cluster_id), has_plain_clients=is_plain))
+        log.info("joined cluster %x as member %x, %s", cluster_id, machine.id, machine)
+        if addresses.are_plain(machine.peer_urls):
+            log.warning("the cluster does not encrypt, so neither does this member")
+
+    def _signing_request(self, machine: Applicant) -> SigningRequest:
+        return self._home.signing_request(machine.name, addresses.hosts_of(self._config, machine.peer_urls))
+
+    def _record(self, machine: Applicant, cluster_id: int) -> MachineRecord:
+        content = self._home.record.content
+        return MachineRecord(machine.id, content, cluster_id=cluster_id, name=machine.name, peer_urls=machine.peer_urls)

@@ -1,0 +1,152 @@
+"""The server's one entry to this package: finds a machine its place in a cluster, and looks after it there."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+
+from kvserver.cluster import addresses, restoring
+from kvserver.cluster.arrival import Arrival
+from kvserver.cluster.channel import Answerer
+from kvserver.cluster.healing import Healer
+from kvserver.cluster.home import OPERATOR_URL, Home
+from kvserver.cluster.ledger import TrustLedger
+from kvserver.cluster.registrar import Registrar
+from kvserver.cluster.signer import Signer
+from kvserver.cluster.upkeep import Upkeep, renew_alone
+from kvserver.config import Config
+from kvserver.errors import ConfigError
+from kvserver.metrics import Metrics
+from kvserver.node.core.engine import Engine
+from kvserver.node.start.data_dir import has_log
+from kvserver.node.start.founding import Identity
+from kvserver.node.start.pairing import Pairing
+from kvserver.runtime import Clock, Rng
+from kvserver.storage import Lock, OsFileSystem
+
+log = logging.getLogger(__name__)
+
+
+class Attendant:
+    """Accompanies one member: :meth:`find_place` if it has ``--join``, :meth:`attend`, :meth:`stop`, :meth:`close`.
+
+    Args:
+        config: as it was given.
+        clock: monotonic time.
+        rng: randomness that need not be secret.
+    """
+
+    def __init__(self, config: Config, clock: Clock, rng: Rng) -> None:
+        self._given = config
+        self._clock = clock
+        self._rng = rng
+        self._home = Home(config.data_path)
+        self._lock: Lock | None = None
+        self._answerer: Answerer | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def find_place(self, *, was_removed: bool) -> tuple[Config, Identity | None]:
+        """Wait until the machine has a cluster.
+
+        Args:
+            was_removed: whether the member that ran here until now has learned that it was removed.
+
+        Returns:
+            The configuration to run with, and who the member is unless its log says so.
+
+        Raises:
+            StartupError: the flags or the data directory cannot be used.
+        """
+        given, home, fs = self._given, self._home, OsFileSystem()
+        self._lock = home.lock()
+        home.load()
+        if was_removed or home.record.is_removed:
+            home.put_aside(given.wal_path)
+        is_new = not has_log(fs, given.wal_path)
+        if is_new:
+            Pairing(fs, given.data_path, given.wal_path).check_without_log()
+            if given.force_new_cluster:
+                raise ConfigError(f"--force-new-cluster needs a member's data, and {given.data_path} has none")
+            home.create()
+            if not home.record.cluster_id:
+                await Arrival(given, home, self._clock, self._rng).run()
+        elif not home.record.cluster_id:
+            raise ConfigError(
+                f"--data-dir={given.data_path} has no cluster that machines can join, and {given.wal_path} holds a "
+                "log. To keep that data, start as before without --join and run 'kvserver token create --data-dir "
+                f"{given.data_path}'; to join another cluster, use empty directories"
+            )
+        config = addresses.member_config(given, home)
+        renew_alone(config, home)
+        return self._first_start(config) if is_new else (config, None)
+
+    def _first_start(self, config: Config) -> tuple[Config, Identity]:
+        record = self._home.record
+        if record.promise is None:
+            return replace(config, initial_snapshot=""), Identity(record.cluster_id, record.id)
+        beginning = restoring.beginning_of(self._given, self._home)
+        if beginning.content != record.content:
+            raise ConfigError(
+                "this machine agreed to found its cluster with another backup or other certificates: start it with the "
+                "flags that it had, or with an empty --data-dir"
+            )
+        identity = Identity(record.cluster_id, record.id, record.promise.members())
+        return replace(config, initial_snapshot=beginning.backup), identity
+
+    def attend(self, config: Config, engine: Engine, metrics: Metrics, on_removed: Callable[[], None]) -> None:
+        """Begin to answer other machines, to renew certificates, and to heal the cluster when this member leads.
+
+        Args:
+            config: what the member runs with.
+            engine: the member.
+            metrics: gets those of healing.
+            on_removed: called when the member turns out to have been removed.
+
+        Raises:
+            StartupError, OSError: the data directory cannot be used.
+        """
+        home = self._home
+        home.create()
+        home.load()
+        restoring.discard(home)
+        home.write({OPERATOR_URL: addresses.reachable(config.listen_peer_urls[0], "127.0.0.1")})
+        ledger = TrustLedger(engine)
+        signer = Signer(engine, home, ledger)
+        healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
+        metrics.add_source(healer.samples)
+        registrar = Registrar(config, engine, home, ledger, signer, healer)
+        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, registrar, on_removed)
+        upkeep.offer_admin_env()
+        self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
+        self._tasks = [asyncio.create_task(healer.run()), asyncio.create_task(upkeep.run())]
+        for task in self._tasks:
+            task.add_done_callback(_report_end)
+
+    def take(self, sock: socket.socket, peer: str) -> None:
+        """Serve a connection to the peer port that begins with the greeting of ``channel``."""
+        if self._answerer is None:
+            sock.close()
+        else:
+            self._answerer.take(sock, peer)
+
+    async def stop(self) -> None:
+        """End what :meth:`attend` began."""
+        answerer, self._answerer = self._answerer, None
+        for task in self._tasks:
+            task.cancel()
+        if answerer is not None:
+            await answerer.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def close(self) -> None:
+        """Give up the data directory."""
+        if self._lock is not None:
+            self._lock.release()
+
+
+def _report_end(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        log.error("this member no longer looks after its cluster; restart it", exc_info=task.exception())

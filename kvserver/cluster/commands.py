@@ -1,0 +1,222 @@
+"""``kvserver token``, ``kvserver restore``, and the steps of ``kvserver cert`` that a cluster carries out.
+
+They run on a member's machine, and prove to its server that they can read its data directory. A client's certificate is
+not enough: without users every client could otherwise make itself a member.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from kvserver.cluster import restoring
+from kvserver.cluster.authorities import KEYS, MEMBERS_CA, SAVED, Authorities, fingerprint, only, read_files
+from kvserver.cluster.channel import Json, NoAnswerError, call
+from kvserver.cluster.home import OPERATOR_URL, Home
+from kvserver.cluster.tokens import NO_AUTHORITY, JoinToken
+from kvserver.config.joining import join_url
+from kvserver.config.options import DEFAULT_NAME
+from kvserver.errors import KvError, StartupError
+from kvserver.node.start.data_dir import CLUSTER_FOLDER
+from kvserver.security.cert_directory import CERTIFICATE_DAYS, check_name
+from kvserver.security.issuing import new_key, public_key_of, replace_file
+from kvserver.security.settings import client_environment
+
+_DEFAULT_DATA = Path(f"{DEFAULT_NAME}.etcd")
+
+
+def add_member_flags(command: argparse.ArgumentParser) -> None:
+    """Add the flags that say which member on this machine a command talks to."""
+    command.add_argument(
+        "--data-dir", type=Path, help="of a member on this machine (that of the admin.env in use, or ETCD_DATA_DIR)"
+    )
+    command.add_argument(
+        "--peer-address",
+        metavar="HOST:PORT",
+        help="where that member listens for members; needed once, in a cluster founded by a list (127.0.0.1:2380)",
+    )
+
+
+def _data_path(options: argparse.Namespace) -> Path | None:
+    """Return the data directory that the flags or the environment mean; None if there is no sign of a member."""
+    if options.data_dir:
+        return Path(options.data_dir)
+    folder = Path(os.environ.get("ETCDCTL_CERT", "")).parent
+    if folder.match(CLUSTER_FOLDER):
+        return folder.parent.parent
+    if named := _named_by_environment():
+        return named if (named / "member" / "snap").exists() else None
+    return _DEFAULT_DATA if (_DEFAULT_DATA / CLUSTER_FOLDER / OPERATOR_URL).exists() else None
+
+
+def _named_by_environment() -> Path | None:
+    text = os.environ.get("KVSERVER_DATA_DIR") or os.environ.get("ETCD_DATA_DIR")
+    return Path(text) if text else None
+
+
+class LocalMember:
+    """The member on this machine that a command means.
+
+    Raises:
+        StartupError: there is none.
+    """
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        path = _data_path(options)
+        if path is None or not (path / "member" / "snap").exists():
+            raise StartupError(
+                f"{f'{path} has no data of a member' if path else 'no member is named'}: run this on a member's "
+                "machine, with its --data-dir or after 'source admin.env'"
+            )
+        self.home = Home(path)
+        self._url = join_url(options.peer_address or self.home.read(OPERATOR_URL).get(OPERATOR_URL, "127.0.0.1"))
+
+    def ask(self, what: str, **fields: object) -> Json:
+        """Return the member's answer; raise ``KvError`` if there is none, or it refuses."""
+        try:
+            return asyncio.run(call(self._url, self.home.operator_token(), {"ask": what, **fields}))
+        except NoAnswerError as error:
+            raise NoAnswerError(
+                f"the member of {self.home.data_path} does not answer at {error}. It has to run, with this release; "
+                "if it listens for members elsewhere, give --peer-address"
+            ) from error
+
+
+def token_parser() -> argparse.ArgumentParser:
+    """Return the arguments of ``kvserver token``."""
+    command = argparse.ArgumentParser(
+        prog="kvserver token",
+        description="Make and revoke the secrets with which machines found and join a cluster.",
+        epilog="A token gives all data and a vote. Keep it like a password.",
+    )
+    steps = command.add_subparsers(dest="step", required=True, metavar="STEP")
+    for name, text in (
+        ("create", "print a token: for the cluster of a member on this machine, or else for a new cluster"),
+        ("list", "show the ids of the tokens that count"),
+        ("rotate", "print a new token, and revoke all others"),
+        ("revoke", "revoke a token; members that joined with it stay"),
+    ):
+        add_member_flags(steps.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}."))
+    steps.choices["create"].add_argument("--new", action="store_true", help="for a new cluster, whatever runs here")
+    steps.choices["revoke"].add_argument("id", metavar="ID", help="as 'kvserver token list' shows it")
+    return command
+
+
+def _token(options: argparse.Namespace) -> None:
+    if options.step == "create" and (options.new or not (_data_path(options) or options.peer_address)):
+        _print_token(
+            JoinToken(int(time.time())), "founds a new cluster within a day; for a running one give --data-dir"
+        )
+        return
+    member = LocalMember(options)
+    if options.step == "revoke":
+        member.ask("revoke token", id=options.id)
+        print(f"Token {options.id} is revoked. Members that joined with it stay.")
+        return
+    cluster = member.ask("tokens")
+    if options.step == "list":
+        print(f"{'ID':14}CREATED")
+        for token_id, created in cluster["tokens"].items():
+            print(f"{token_id:14}{datetime.fromtimestamp(created, UTC):%Y-%m-%dT%H:%M:%SZ}")
+        return
+    token = JoinToken(int(time.time()), cluster["authority"] or NO_AUTHORITY)
+    member.ask("add token", verifier=token.verifier().encode(), alone=options.step == "rotate")
+    use = f"joins the cluster of {member.home.data_path}"
+    if options.step == "rotate":
+        use += ". All others are revoked: put it into each machine's --token-file; no restart is needed"
+    if not (cluster["authority"] or cluster["plain_peers"]):
+        use += ". New machines need certificates of their own, unless you run 'kvserver cert restore DIR'"
+    _print_token(token, use)
+
+
+def _print_token(token: JoinToken, use: str) -> None:
+    print(token.text())
+    print(f"Token {token.verifier().id} {use}.", file=sys.stderr)
+
+
+def restore_parser() -> argparse.ArgumentParser:
+    """Return the arguments of ``kvserver restore``."""
+    command = argparse.ArgumentParser(
+        prog="kvserver restore",
+        description="Let machines with --join found their cluster anew from a backup. Run it on each machine of "
+        "--join, before its server starts or while that waits.",
+    )
+    command.add_argument("backup", type=Path, metavar="BACKUP", help="the same file on all machines")
+    command.add_argument("--data-dir", type=Path, help=f"the server's (ETCD_DATA_DIR, or {_DEFAULT_DATA})")
+    command.add_argument("--authorities", type=Path, metavar="DIR", help="what 'kvserver cert save' wrote")
+    return command
+
+
+def _restore(options: argparse.Namespace) -> None:
+    home = Home(options.data_dir or _named_by_environment() or _DEFAULT_DATA)
+    restoring.stage(home, options.backup, options.authorities)
+    print(f"{home.data_path} is ready. The cluster begins with the backup when all machines of --join have it and run.")
+    if options.authorities is None:
+        print("Without --authorities it makes new ones: clients need new certificates, from 'kvserver cert client'.")
+
+
+def cert(options: argparse.Namespace) -> str:
+    """Carry out a step of ``kvserver cert`` with the cluster; return what is said of it."""
+    member = LocalMember(options)
+    if options.step == "client":
+        return _client(member, options)
+    if options.step == "revoke":
+        count = member.ask("revoke certificates", name=options.name)["count"]
+        return f"All certificates of {options.name} ({count}) are revoked: in a second, new connections are refused.\n"
+    present = read_files(options.directory, SAVED)
+    if options.step == "restore":
+        Authorities(present)
+        member.ask("restore authorities", files=present)
+        return f"The cluster signs with the authorities of {options.directory}; its voters get their keys.\n"
+    files = only(member.ask("save authorities")["files"], SAVED) | member.home.read(*KEYS)
+    if present and fingerprint(present) != fingerprint(files):
+        raise StartupError(f"{options.directory} holds other authorities, which would be lost; name another folder")
+    _write(options.directory, files)
+    return f"{options.directory} has the authorities with their keys. Keep it secret, and apart from the backups.\n"
+
+
+def _client(member: LocalMember, options: argparse.Namespace) -> str:
+    check_name(options.name)
+    folder = Path(options.out or options.name).absolute()
+    key = new_key()
+    answer = member.ask(
+        "sign client",
+        key=public_key_of(key).decode(),
+        name=options.name,
+        days=options.days or CERTIFICATE_DAYS,
+        names_user=not options.no_user,
+    )
+    _write(folder, {"client.key": key.decode(), **only(answer["files"], (MEMBERS_CA, "client.crt"))})
+    variables = {"ETCDCTL_ENDPOINTS": ",".join(answer["endpoints"]), **client_environment(folder)}
+    exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{exports}"
+
+
+def _write(folder: Path, files: Mapping[str, str]) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for name, text in files.items():
+        replace_file(folder / name, text.encode(), 0o600 if name.endswith(".key") else 0o644)
+
+
+_COMMANDS: dict[str, tuple[Callable[[], argparse.ArgumentParser], Callable[[argparse.Namespace], None]]] = {
+    "token": (token_parser, _token),
+    "restore": (restore_parser, _restore),
+}
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run ``kvserver token`` or ``kvserver restore``, whose name is the first argument; return the exit code."""
+    parser, run = _COMMANDS[arguments[0]]
+    try:
+        run(parser().parse_args(arguments[1:]))
+    except (StartupError, KvError, OSError) as error:
+        print(f"kvserver {arguments[0]}: {error}", file=sys.stderr)
+        return 1
+    return 0

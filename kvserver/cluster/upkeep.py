@@ -1,0 +1,201 @@
+"""Keeps the files of a running member current: certificates, revocation lists, the authorities' keys, ``admin.env``.
+
+A member in touch with its cluster needs no token for any of it. One without a leader asks with the token whether it was
+removed, and for a certificate if its own has ended: the others may not be able to tell it over their own connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+
+from kvserver import limits
+from kvserver.cluster import addresses
+from kvserver.cluster.authorities import (
+    KEYS,
+    MACHINE_CERTIFICATES,
+    MEMBERS_CA,
+    PUBLIC,
+    Authorities,
+    PemFiles,
+    SigningRequest,
+    only,
+)
+from kvserver.cluster.channel import call
+from kvserver.cluster.formation import Applicant
+from kvserver.cluster.home import Home, MachineRecord
+from kvserver.cluster.ledger import TrustLedger, holder_of
+from kvserver.cluster.registrar import Registrar
+from kvserver.cluster.signer import Signer
+from kvserver.cluster.tokens import JoinToken
+from kvserver.config import Config
+from kvserver.errors import ConfigError, KvError, StartupError
+from kvserver.node.core.engine import Engine
+from kvserver.security.cert_directory import member_hosts
+from kvserver.security.issuing import renewal_time
+from kvserver.security.revocation import revoked_serials
+from kvserver.security.settings import CLIENTS_REVOKED
+
+log = logging.getLogger(__name__)
+
+
+def due_request(config: Config, home: Home) -> SigningRequest | None:
+    """Return the request for certificates if they are missing, lack a host, or are two thirds into their life."""
+    if not (home.path / MEMBERS_CA).exists():
+        return None
+    hosts = addresses.hosts_of(config, (*config.initial_advertise_peer_urls, *home.record.peer_urls))
+    due = renewal_time(home.path / "member.crt", member_hosts(hosts))
+    is_whole = all((home.path / name).exists() for name in MACHINE_CERTIFICATES)
+    return None if is_whole and due and datetime.now(UTC) < due else home.signing_request(config.name, hosts)
+
+
+def renew_alone(config: Config, home: Home) -> None:
+    """Renew a voter's certificates if it is time. It needs nobody, so a cluster starts whose certificates all ended."""
+    if home.has_keys() and (request := due_request(config, home)):
+        _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request))
+
+
+def _keep(home: Home, files: PemFiles) -> None:
+    home.write(only(files, MACHINE_CERTIFICATES))
+    log.info("renewed the certificates of this machine")
+
+
+@dataclass(slots=True)
+class Upkeep:
+    """Looks after one member.
+
+    Attributes:
+        given: the configuration as it was given.
+        config: the one that the member runs with.
+        on_removed: called when another member says that this one was removed.
+    """
+
+    given: Config
+    config: Config
+    engine: Engine
+    home: Home
+    ledger: TrustLedger
+    signer: Signer
+    registrar: Registrar
+    on_removed: Callable[[], None]
+    _told: set[str] = field(default_factory=set)
+    _has_admin_env: bool = False
+
+    async def run(self) -> None:
+        """Look again and again, until cancelled; each trouble is logged when it begins."""
+        while True:
+            await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
+            try:
+                troubles = await self._look()
+            except (KvError, StartupError, OSError, ValueError) as error:
+                troubles = {str(error)}
+            for trouble in sorted(troubles - self._told):
+                log.warning("tokens or certificates need attention: %s", trouble)
+            self._told = troubles
+
+    def offer_admin_env(self) -> None:
+        """Write ``admin.env`` once, if the member's client port is secured by the cluster's authorities."""
+        given, home = self.given, self.home
+        has_own = not given.cert_dir and (given.cert_file or given.trusted_ca_file)
+        if not (self._has_admin_env or has_own) and (home.path / "admin.crt").exists():
+            urls = self.engine.background_tasks.client_urls
+            home.write_admin_env([url for url in urls if not addresses.are_plain([url])] or urls)
+            self._has_admin_env = True
+            log.info("kvctl and etcdctl work on this machine after: source %s", home.admin_env)
+
+    async def _look(self) -> set[str]:
+        """Do what is due; return what a person has to see to."""
+        await asyncio.to_thread(renew_alone, self.config, self.home)
+        if self.engine.is_leaderless:
+            return await self._report_back() if self.given.join else set()
+        if not self.engine.background_tasks.is_published:
+            return set()  # it is catching up: its settings may be older than its files
+        if self.home.record.first_token:
+            await self.registrar.catch_up()
+        if self.ledger.has_begun:
+            await self._keep_record()
+        if self.ledger.authorities():
+            await self._keep_certificates()
+        return {self._token_trouble(), self._revocation_trouble()} - {""}
+
+    async def _keep_record(self) -> None:
+        """Forget the first token; give a member that began by a list a record, so that it can go on with ``--join``."""
+        config, engine, record = self.config, self.engine, self.home.record
+        if record.first_token:
+            await asyncio.to_thread(self.home.save, replace(record, first_token=""))
+        elif record.id != engine.member_id or not self.given.join:
+            wanted = replace(
+                record if record.id == engine.member_id else MachineRecord(engine.member_id),
+                cluster_id=engine.machine.headers.cluster_id,
+                name=config.name,
+                peer_urls=own.peer_urls if (own := engine.machine.membership.get(engine.member_id)) else (),
+            )
+            is_plain = addresses.are_plain((*wanted.peer_urls, *config.listen_client_urls))
+            wanted = replace(wanted, has_plain_clients=is_plain)
+            if wanted.peer_urls and wanted != record:
+                await asyncio.to_thread(self.home.save, wanted)
+
+    async def _keep_certificates(self) -> None:
+        home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()
+        if home.read(*public) != public:
+            await asyncio.to_thread(home.write, public)
+        self.signer.ask_for_keys()
+        if request := due_request(self.config, home):
+            await asyncio.to_thread(_keep, home, await self.signer.machine(request, member_id))
+        certificates = home.read(*MACHINE_CERTIFICATES).values()
+        await self.ledger.note_issued(certificates, holder_of("members", self.config.name), member_id)
+        self.offer_admin_env()
+
+    def _token_trouble(self) -> str:
+        path = self.given.token_file
+        try:
+            if not path or JoinToken.read(path).verifier() in self.ledger.tokens():
+                return ""
+        except ConfigError as error:
+            return f"{error}; without a token this machine cannot join again after a loss"
+        return f"the token in {path} does not count in this cluster, so this machine cannot join again after a loss"
+
+    def _revocation_trouble(self) -> str:
+        """Return what to do if the cluster has revoked more than the lists in this member's own flags have."""
+        wanted, path = self.ledger.authorities().get(CLIENTS_REVOKED), self.config.client_tls.crl_file
+        if not wanted or path == str(self.home.path / CLIENTS_REVOKED):
+            return ""
+        trouble = (
+            f"this member's own revocation lists lack what the cluster has revoked: give it {self.home.path}/*.crl"
+        )
+        try:
+            with open(path, "rb") as file:
+                return "" if revoked_serials(wanted.encode()) <= revoked_serials(file.read()) else trouble
+        except FileNotFoundError:
+            return trouble
+
+    async def _report_back(self) -> set[str]:
+        """Ask the other machines, one after the other, what has become of this member."""
+        config, engine, home = self.config, self.engine, self.home
+        token = JoinToken.read(self.given.token_file)
+        signing = due_request(config, home)
+        request = {
+            "ask": "return",
+            "cluster_id": engine.machine.headers.cluster_id,
+            "machine": Applicant(engine.member_id, config.name, config.initial_advertise_peer_urls),
+            "signing": signing,
+            "certificate": home.read("member.crt").get("member.crt", ""),
+        }
+        urls = {url for member in engine.machine.membership.members() for url in member.peer_urls}
+        failures = set()
+        for url in sorted({*urls, *await addresses.join_urls(self.given)} - {*config.initial_advertise_peer_urls}):
+            try:
+                answer = await call(url, token, request, limits.PEER_DIAL_SECONDS)
+            except KvError as error:
+                failures.add(f"this machine's certificate is not renewed yet: {error}")
+                continue
+            if "removed" in answer:
+                self.on_removed()
+                return set()
+            if signing:
+                await asyncio.to_thread(_keep, home, answer["files"])
+                return set()
+        return failures if signing else set()

@@ -1,0 +1,212 @@
+"""Real processes that are all started with one line: ``--join`` and a token."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import random
+import shlex
+import shutil
+import socket
+import ssl
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Self
+
+from kvserver.cluster.tokens import JoinToken
+from recipes.sync import Client
+from tests.support.clusters import OURS
+from tests.support.processes import ServerProcess
+
+PATIENCE_SECONDS = 60.0
+
+
+def until(condition: Callable[[], object], what: Callable[[], str] = str) -> None:
+    """Wait until something holds; ``what`` describes a failure."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        assert time.monotonic() < deadline, what()
+        time.sleep(0.05)
+
+
+def kvserver(*arguments: object, env: Mapping[str, str] | None = None, code: int = 0) -> str:
+    """Run a command that has to end with this code; return its output, or its complaint if it fails."""
+    command = [*OURS, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **(env or {})}, check=False)
+    assert done.returncode == code, done.stderr
+    return done.stderr if code else done.stdout
+
+
+def exported(text: str) -> dict[str, str]:
+    """Return the variables that some lines export."""
+    return dict(shlex.split(line)[1].split("=", 1) for line in text.splitlines() if line.startswith("export "))
+
+
+def context_of(env: Mapping[str, str]) -> ssl.SSLContext:
+    """Return the TLS that etcdctl would speak with these variables."""
+    context = ssl.create_default_context(cafile=env["ETCDCTL_CACERT"])
+    context.load_cert_chain(env["ETCDCTL_CERT"], env["ETCDCTL_KEY"])
+    return context
+
+
+def _reserve_ports() -> tuple[int, socket.socket]:
+    """Return the first of two free ports, below those that the system hands out, and what keeps other tests off."""
+    while True:
+        port = random.SystemRandom().randrange(12_000, 20_000, 2)
+        mark = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            mark.bind(("127.0.0.1", port))
+            for one in (port, port + 1):
+                with socket.socket() as probe:
+                    probe.bind(("127.0.0.1", one))
+        except OSError:
+            mark.close()
+        else:
+            return port, mark
+
+
+class JoiningProcess(ServerProcess):
+    """One machine.
+
+    Attributes:
+        host: where the others reach it.
+        prefix: what its command is run by, such as ``ip netns exec``.
+        join: the addresses of ``--join``.
+    """
+
+    def __init__(self, directory: Path, name: str, args: Sequence[str] = (), host: str = "127.0.0.1") -> None:
+        super().__init__(data_dir=directory / name, args=args)
+        self.name = name
+        self.host = host
+        self.port, self._mark = _reserve_ports()
+        self.prefix: Sequence[str] = ()
+        self.program: Sequence[str] = OURS
+        self.join: Sequence[str] = ()
+        self.token_file = directory / "join.token"
+        self.log_path = directory / f"{name}.log"
+        self.home = self.data_dir / "member" / "cluster"
+
+    @property
+    def peer_address(self) -> str:
+        return f"{self.host}:{self.port + 1}"
+
+    @property
+    def client_url(self) -> str:
+        return f"{'https' if self.context else 'http'}://{self.host}:{self.port}"
+
+    def command(self) -> list[str]:
+        own = ("--name", self.name, "--port", str(self.port), "--data-dir", str(self.data_dir))
+        common = ("--join", ",".join(self.join), "--token-file", str(self.token_file))
+        return [*self.prefix, *self.program, *own, *common, *self.args]
+
+    def wipe(self) -> None:
+        """Kill it, and lose its disk."""
+        self.kill()
+        shutil.rmtree(self.data_dir)
+
+    def log(self) -> str:
+        """Return all that it has logged."""
+        return self.log_path.read_text()
+
+    def wait_logged(self, text: str) -> None:
+        """Wait until its log has a text."""
+        until(lambda: text in self.log(), self.log_tail)
+
+    def admin_env(self) -> dict[str, str]:
+        """Return the variables of its ``admin.env``."""
+        return exported((self.data_dir / "admin.env").read_text())
+
+    def client(self) -> Client:
+        """Return a client of this machine alone."""
+        return Client(self.client_url, tls=self.context, timeout=PATIENCE_SECONDS)
+
+    def members(self) -> list[dict[str, Any]]:
+        """Return the members that it knows, as the JSON gateway lists them."""
+        members: list[dict[str, Any]] = self.request("/v3/cluster/member/list", "{}")["members"]
+        return members
+
+    def request(self, path: str, body: str | None = None, context: ssl.SSLContext | None = None) -> Any:
+        """Return the JSON of a page, or of a call if there is a body."""
+        connection = http.client.HTTPConnection(self.host, self.port, timeout=10)
+        if context or self.context:
+            connection = http.client.HTTPSConnection(self.host, self.port, timeout=10, context=context or self.context)
+        try:
+            connection.request("GET" if body is None else "POST", path, body)
+            return json.loads(connection.getresponse().read())
+        finally:
+            connection.close()
+
+    def _healthy(self) -> bool:
+        try:
+            if (self.data_dir / "admin.env").exists():
+                self.context = context_of(self.admin_env())
+            return bool(self.request("/health")["health"] == "true")
+        except (OSError, ValueError, http.client.HTTPException):
+            return False
+
+    def close(self) -> None:
+        print(f"--- {self.name}\n{self.log_tail()}")  # shown if the test fails
+        super().close()
+        self._mark.close()
+
+
+class Machines:
+    """The machines ``m1``, ``m2``, ... of one ``--join``, as a context manager that ends them.
+
+    Args:
+        directory: for the token, the logs and the data.
+        size: how many are listed.
+        args: further flags for all.
+        hosts: their addresses, if not loopback.
+        start: whether entering starts them.
+    """
+
+    def __init__(
+        self, directory: Path, size: int = 3, *, args: Sequence[str] = (), hosts: Sequence[str] = (), start: bool = True
+    ) -> None:
+        self._directory = directory
+        self._args = args
+        self._starts = start
+        self._machines: dict[str, JoiningProcess] = {}
+        self._stack = ExitStack()
+        self.token_file = directory / "join.token"
+        self.token_file.write_text(JoinToken(int(time.time())).text())
+        self.join: list[str] = []
+        for number, host in enumerate(hosts or ["127.0.0.1"] * size, 1):
+            self.join.append(self.add(f"m{number}", host).peer_address)
+
+    def add(self, name: str, host: str = "127.0.0.1") -> JoiningProcess:
+        """Return one more machine with the same line; not started yet."""
+        machine = self._machines[name] = JoiningProcess(self._directory, name, self._args, host)
+        machine.join = self.join
+        self._stack.callback(machine.close)
+        return machine
+
+    def __getitem__(self, name: str) -> JoiningProcess:
+        return self._machines[name]
+
+    def __iter__(self) -> Iterator[JoiningProcess]:
+        return iter(self._machines.values())
+
+    def start(self, *, wait: bool = True) -> Self:
+        """Start all that do not run, and wait until all serve."""
+        for machine in self:
+            if not machine.is_running:
+                machine.start(wait=False)
+        for machine in self if wait else ():
+            machine.wait_ready(PATIENCE_SECONDS)
+        return self
+
+    def __enter__(self) -> Self:
+        try:
+            return self.start() if self._starts else self
+        except BaseException:
+            self._stack.close()
+            raise
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()

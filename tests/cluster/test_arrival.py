@@ -1,0 +1,169 @@
+"""The way into a cluster within one process: its flags, its addresses, and a crash at each of its writes."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvserver.cluster import addresses, home
+from kvserver.cluster.authorities import SAVED, read_files
+from kvserver.config import Config
+from kvserver.config.joining import founders_expected
+from kvserver.errors import ConfigError, DataDirError
+from kvserver.security.issuing import is_certificate_of, public_key_of, replace_file
+from kvserver.server import Server
+from tests.cluster.machines import JoiningProcess, Machines
+
+
+def config_of(machine: JoiningProcess) -> Config:
+    return Config.load(machine.command()[len(machine.program) :], {})
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("--join a,b,c", "needs --token-file"),
+        ("--token-file t", "need --join"),
+        ("--join a --token-file kvjoin1.1.new.abc", "not the token itself"),
+        ("--join a,b,a:2380 --token-file t", "twice"),
+        ("--join a=http://a:2380 --token-file t", "expected HOST"),
+        ("--join a;b --token-file t", "expected HOST"),
+        ("--join a:0 --token-file t", "expected HOST"),
+        ("--join a --token-file t --cluster-size 4", "odd"),
+        ("--join a --token-file t --initial-cluster a=http://a:2380", "give one"),
+        ("--join a --token-file t --initial-cluster-state existing", "give one"),
+        ("--join a --token-file t --listen-peer-urls http://127.0.0.1:0", "fixed TCP port"),
+        ("--join a --token-file t --tls-san a:1", "without a port"),
+        ("--join a --token-file t --peer-auto-tls", "--cert-file"),
+    ],
+)
+def test_flags_that_do_not_fit_are_refused(line: str, complaint: str) -> None:
+    with pytest.raises(ConfigError, match=complaint):
+        Config.load(line.split(), {})
+
+
+@pytest.mark.parametrize(
+    ("flags", "listens", "founders"),
+    [
+        ("10.0.0.1,fd00::2,[fd00::3]:7", "https://0.0.0.0:2379", 3),
+        ("127.0.0.1:7001 --port 7000", "https://127.0.0.1:7000", 1),
+        ("a,b --listen-client-urls http://127.0.0.1:1", "http://127.0.0.1:1", 0),
+        ("members.example", "https://0.0.0.0:2379", 0),
+        ("members.example --cluster-size 5", "https://0.0.0.0:2379", 5),
+    ],
+)
+def test_the_line_says_where_to_listen_and_how_many_found(flags: str, listens: str, founders: int) -> None:
+    config = Config.load(f"--token-file t --join {flags}".split(), {})
+    assert (config.listen_client_urls, founders_expected(config)) == ((listens,), founders)
+    assert bool(config.notices) == listens.startswith("http:")
+
+
+@pytest.mark.asyncio
+async def test_with_a_size_a_name_stands_for_its_addresses() -> None:
+    assert "https://127.0.0.1:7" in await addresses.join_urls(
+        Config(join=("localhost:7",), token_file="t", cluster_size=3)
+    )
+
+
+def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: Path) -> None:
+    files = home.Home(tmp_path)
+    files.record = home.MachineRecord(name="a", peer_urls=("http://10.0.0.4:2380",), has_plain_clients=True)
+    config = addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
+    assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
+
+
+class CrashError(Exception):
+    """The end of a process."""
+
+
+@pytest.mark.asyncio
+async def test_machines_that_crash_before_and_after_every_kind_of_write_found_one_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries: Counter[object] = Counter()
+
+    def crashing(path: Path, data: bytes, mode: int) -> None:
+        step = (path, b'"promise":null' in data, b'"cluster_id":0,' in data)
+        is_armed = asyncio.current_task() in starting
+        tries[step] += is_armed
+        if is_armed and tries[step] == 1:
+            raise CrashError
+        replace_file(path, data, mode)
+        if is_armed and tries[step] == 2:
+            raise CrashError
+
+    async def start(server: Server) -> None:
+        while True:
+            try:
+                return await server.start()
+            except CrashError:
+                continue
+
+    def in_loop_only(path: Path, data: bytes, mode: int) -> None:
+        (crashing if threading.current_thread() is loop_thread else replace_file)(path, data, mode)
+
+    loop_thread = threading.current_thread()
+    monkeypatch.setattr(home, "replace_file", in_loop_only)
+    with Machines(tmp_path, start=False) as machines:
+        machines.add("spare")
+        servers = [Server(config_of(machine)) for machine in machines]
+        starting = [asyncio.create_task(start(server)) for server in servers]
+        try:
+            await asyncio.gather(*starting)
+            assert len({server.service.cluster_id for server in servers}) == 1
+        finally:
+            await asyncio.gather(*(server.stop() for server in servers))
+        assert len(tries) > 40
+        authorities = read_files(machines["m1"].home, SAVED)
+        assert read_files(machines["m2"].home, SAVED) == read_files(machines["m3"].home, SAVED) == authorities
+        for machine in machines:
+            certificate, key = ((machine.home / name).read_bytes() for name in ("member.crt", "member.key"))
+            assert is_certificate_of(certificate, public_key_of(key), authorities["members-ca.crt"].encode())
+
+
+@pytest.mark.asyncio
+async def test_an_id_is_never_used_without_its_log(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        config = config_of(machines["m1"])
+        async with Server(config):
+            with pytest.raises(DataDirError, match="lock"):
+                await Server(config).start()
+        shutil.rmtree(config.wal_path)
+        with pytest.raises(DataDirError, match="holds no log"):
+            await Server(config).start()
+
+
+@pytest.mark.asyncio
+async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    with Machines(tmp_path, 1, start=False) as machines:
+        config = config_of(machines["m1"])
+        async with Server(config):
+            pass
+        files = home.Home(config.data_path)
+        files.load()
+        files.save(replace(files.record, is_removed=True))
+        starting = asyncio.create_task(Server(config).start())
+        while "was a member of a cluster before" not in caplog.text:
+            assert not (await asyncio.wait([starting], timeout=0.01))[0]
+        starting.cancel()
+        await asyncio.wait([starting])
+        assert (config.data_path / f"replaced-{files.record.id:x}" / "cluster" / "members-ca.key").exists()
+
+
+@pytest.mark.asyncio
+async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        config = config_of(machines["m1"])
+        async with Server(Config(data_dir=config.data_dir, listen_client_urls=("http://127.0.0.1:0",))):
+            pass
+        with pytest.raises(ConfigError, match="start as before without --join"):
+            await Server(config).start()

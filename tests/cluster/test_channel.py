@@ -1,0 +1,84 @@
+"""Tokens as people save them, and the proof: who lacks the token hears nothing and is not heard."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvserver.cluster.channel import Answerer, Json, NoAnswerError, call
+from kvserver.cluster.tokens import JoinToken, Verifier
+from kvserver.errors import ConfigError, KvError
+from kvserver.web.listener import Listener
+
+TOKEN = JoinToken(1_000_000)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_a_token_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "t").write_bytes(f"{TOKEN.text()} \r\n".encode(encoding))
+    assert JoinToken.read(tmp_path / "t") == TOKEN
+
+
+@pytest.mark.parametrize(("length", "complaint"), [(0, "is empty"), (-1, "no whole token")])
+def test_what_is_no_token_is_refused_and_not_quoted(tmp_path: Path, length: int, complaint: str) -> None:
+    (tmp_path / "t").write_text(TOKEN.text()[:length])
+    with pytest.raises(ConfigError, match=complaint) as raised:
+        JoinToken.read(tmp_path / "t")
+    assert TOKEN.secret[:16] not in f"{raised.value} {TOKEN!r}"
+
+
+def test_only_a_first_token_founds_and_only_for_a_day() -> None:
+    assert [TOKEN.may_found(TOKEN.created + age) for age in (-90_000, -60, 86_000, 86_400)] == [0, 1, 1, 0]
+    made = replace(TOKEN, authority="a" * 64)
+    assert (made.may_found(made.created), made.fits("a" * 64), made.fits("b" * 64)) == (False, True, False)
+
+
+def test_a_proof_holds_for_one_transcript_and_one_role() -> None:
+    verifier = Verifier.decode(TOKEN.verifier().encode())
+    assert verifier.accepts(TOKEN.proof(b"one"), b"one")
+    assert not verifier.accepts(TOKEN.proof(b"one"), b"other")
+    assert not verifier.accepts(verifier.proof(b"one"), b"one")
+
+
+@asynccontextmanager
+async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str, list[Json], Answerer]]:
+    heard: list[Json] = []
+
+    async def answer(request: Json, token: Verifier, host: str) -> Json:
+        heard.append(request)
+        return {"echo": request["ask"], "token": token.id}
+
+    answerer = Answerer(folder, lambda: [JoinToken(0).verifier(), verifier], answer)
+    listener = Listener("listen-peer-urls", ["http://127.0.0.1:0"], grpc=None, http=None, join=answerer.take)
+    listener.bind()
+    listener.start()
+    try:
+        yield listener.urls[0], heard, answerer
+    finally:
+        listener.close()
+        await answerer.close()
+
+
+@pytest.mark.asyncio
+async def test_a_request_is_answered_or_refused_with_a_reason(tmp_path: Path) -> None:
+    async with answering(tmp_path, TOKEN.verifier()) as (url, _, _):
+        assert await call(url, TOKEN, {"ask": "x" * 500_000}) == {"echo": "x" * 500_000, "token": TOKEN.verifier().id}
+        with pytest.raises(KvError, match="cannot be read"):
+            await call(url, TOKEN, {})
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("fault", ["another secret", "another date", "no proof in return", "another certificate"])
+async def test_nothing_is_told_without_both_proofs(tmp_path: Path, fault: str) -> None:
+    token = {"another secret": JoinToken(TOKEN.created), "another date": replace(TOKEN, created=2)}.get(fault, TOKEN)
+    verifier = replace(TOKEN.verifier(), server_key=b"") if fault == "no proof in return" else TOKEN.verifier()
+    async with answering(tmp_path, verifier) as (url, heard, answerer):
+        if fault == "another certificate":  # as if a proxy ended the TLS
+            answerer._shown = bytes(32)
+        with pytest.raises(NoAnswerError, match="not accepted"):
+            await call(url, token, {"ask": "standing"})
+    assert not heard

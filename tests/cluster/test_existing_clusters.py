@@ -1,0 +1,86 @@
+"""Clusters that were founded by a list, or have certificates of their own, get tokens too."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvserver.security.cert_directory import CertDirectory
+from kvserver.security.settings import client_environment
+from recipes.sync import Client
+from tests.cluster.machines import Machines, context_of, kvserver, until
+from tests.released.checkout import SECOND, server
+from tests.released.test_upgrade import run_with
+from tests.support.clusters import OURS, ClusterProcesses
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+
+def test_a_plain_cluster_gets_a_token_once_its_last_member_has_moved(tmp_path: Path) -> None:
+    old = server(SECOND)
+    cluster = ClusterProcesses(OURS)
+    first, second, third = cluster.members.values()
+    third.program = old
+    second.env["PYTHONPROFILEIMPORTTIME"] = "1"
+    with cluster, Machines(tmp_path, 0) as machines:
+        create = ("token", "create", "--data-dir", first.data_dir, "--peer-address", first.peer_url)
+        until(lambda: "m3 runs an older one" in kvserver(*create, code=1))
+        with Client(third.endpoint, timeout=60) as kv:
+            kv.put("greeting", "hello")
+        assert "kvserver.server" in second.log_path.read_text()
+        assert "kvserver.cluster" not in second.log_path.read_text()
+
+        run_with(third, OURS)
+        machines.token_file.write_text(kvserver(*create))
+        machines.join.append(second.peer_url)
+        with machines.add("new").start().client() as kv:
+            assert kv.get("greeting", serializable=True).text == "hello"
+
+        with Client(third.endpoint, timeout=60) as kv:
+            kv.put("greeting", "again")
+            kv.maintenance.defragment(third.endpoint)
+        third.stop()
+        third.program = old
+        assert third.start(wait=False).wait_end() == 1
+        assert "snapshot format 3" in third.log_tail()
+
+
+def test_a_cluster_with_certificates_by_hand_signs_with_their_authorities(tmp_path: Path) -> None:
+    certs, other = CertDirectory(tmp_path / "certs"), CertDirectory(tmp_path / "other")
+    certs.create()
+    other.create()
+    cluster = ClusterProcesses(OURS, 1, args=[f"--cert-dir={certs.member('m1', ['127.0.0.1'])}"])
+    member = cluster["m1"]
+    member.peer_url, member.initial = member.peer_url.replace("http:", "https:"), ()
+    member.context = context_of(client_environment(certs.client("root")))
+    certs.client("shop")
+    with cluster, Machines(tmp_path, 0) as machines:
+        here = ("--data-dir", member.data_dir)
+        machines.token_file.write_text(kvserver("token", "create", *here, "--peer-address", member.peer_url))
+        machines.join.append(member.peer_url)
+        new = machines.add("new").start(wait=False)
+        new.wait_logged("the cluster signs no certificates")
+        assert "does not run with these authorities" in kvserver("cert", "restore", other.path, *here, code=1)
+        kvserver("cert", "restore", certs.path, *here)
+        new.wait_ready()
+        assert new.request("/version", context=member.context)
+        kvserver("cert", "revoke", "shop", *here)
+        until(lambda: "own revocation lists lack" in member.log_tail())
+
+        member.stop()
+        member.args = ["--join", member.peer_url, "--token-file", str(machines.token_file)]
+        member.start()
+
+
+def test_machines_with_certificates_of_their_own_make_no_authorities(tmp_path: Path) -> None:
+    certs = CertDirectory(tmp_path / "certs")
+    certs.create()
+    with Machines(tmp_path, 1, start=False) as machines:
+        machines.add("spare")
+        for machine in machines:
+            machine.args.append(f"--cert-dir={certs.member(machine.name, ['127.0.0.1'])}")
+            machine.context = context_of(client_environment(certs.client("root")))
+        machines.start()
+        assert len(machines["m1"].members()) == 2
+        assert not [path for machine in machines for path in machine.data_dir.rglob("*.key")]

@@ -1,0 +1,191 @@
+"""The one line on real processes: founding, tokens, certificates, coming back, and the way back from a backup."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+
+from kvserver.cluster.authorities import KEYS, SAVED, Authorities, read_files
+from kvserver.cluster.home import Home
+from kvserver.cluster.tokens import JoinToken
+from recipes.errors import ClientError
+from recipes.sync import Client
+from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver, until
+from tests.integration.test_secrets import forms, stored
+from tests.support.etcd import ETCDCTL
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+
+def etcdctl(machine: JoiningProcess, *arguments: object) -> str:
+    script = ["sh", "-c", '. "$0" && exec "$@"', machine.data_dir / "admin.env", ETCDCTL, "--command-timeout=60s"]
+    return subprocess.check_output([*script, "--dial-timeout=60s", *map(str, arguments)], text=True)
+
+
+def is_refused(machine: JoiningProcess, context: ssl.SSLContext) -> bool:
+    try:
+        machine.request("/version", context=context)
+    except OSError:
+        return True
+    return False
+
+
+def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_backup(tmp_path: Path) -> None:
+    with Machines(tmp_path, args=["--log-level=debug"], start=False) as machines:
+        m1, m2, m3 = machines
+        tokens = [kvserver("token", "create")]
+        machines.token_file.write_text(tokens[0])
+        machines.start()
+        etcdctl(m1, "put", "greeting", "hello")
+        assert etcdctl(m3, "get", "greeting") == "greeting\nhello\n"
+        assert (m1.data_dir / "admin.env").stat().st_mode & 0o077 == 0
+        assert str(m1.data_dir / "admin.env") in m1.log()
+        assert is_refused(m1, ssl.create_default_context(cafile=m1.home / "members-ca.crt"))
+
+        shop, thief = (
+            context_of(exported(kvserver("cert", "client", name, "--out", tmp_path / name, env=m2.admin_env())))
+            for name in ("shop", "thief")
+        )
+        assert not is_refused(m1, thief)
+        kvserver("cert", "revoke", "thief", env=m3.admin_env())
+        until(lambda: all(is_refused(machine, thief) for machine in machines))
+        kvserver("cert", "save", tmp_path / "authorities", env=m1.admin_env())
+        tokens.append(kvserver("token", "rotate", "--data-dir", m2.data_dir))
+        etcdctl(m1, "defrag")
+        etcdctl(m1, "snapshot", "save", tmp_path / "backup.db")
+
+        for machine in machines:
+            machine.kill()
+        machines.start()  # all at once, with a token that was revoked
+        m1.wait_logged("does not count in this cluster")
+        for machine in machines:
+            machine.kill()
+
+        places = {"backup": (tmp_path / "backup.db").read_bytes()}
+        for machine in machines:
+            places |= {machine.name: machine.log().encode(), **stored(machine.data_dir)}
+        machines.token_file.write_text(tokens[1])
+        verifier = JoinToken.read(machines.token_file).verifier().stored_key.hex().encode()
+        assert verifier in places[f"snapshots in {m1.data_dir}/member/snap"], "it searches where tokens would stand"
+        assert verifier not in places["backup"]
+        for secret in (token.strip().rpartition(".")[2] for token in tokens):
+            for form in (bytes.fromhex(secret), *forms(secret)):
+                assert [place for place, data in places.items() if form in data] == []
+        for name, key in read_files(m1.home, KEYS).items():
+            found = {place for place, data in places.items() if key.splitlines()[2].encode() in data}
+            assert found == {str(machine.home / name) for machine in machines}
+
+        for machine in machines:
+            machine.wipe()
+        machines.start(wait=False)
+        for machine in machines:
+            machine.wait_logged("it is lost")
+        for machine in machines:
+            assert not (m1.data_dir / "member" / "wal").exists(), "it begins only when all have the backup"
+            saved = ("--authorities", tmp_path / "authorities")
+            kvserver("restore", tmp_path / "backup.db", *saved, "--data-dir", machine.data_dir)
+        machines.start()
+        with Client(m3.client_url, tls=shop, timeout=60) as kv:
+            assert kv.get("greeting").text == "hello"
+        assert is_refused(m2, thief)
+        assert not list(m1.data_dir.rglob("*.db"))
+        kvserver("cert", "revoke", "shop", env=m1.admin_env())
+
+
+def test_an_old_token_founds_nothing_but_restores_with_new_authorities(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1) as machines:
+        (m1,) = machines
+        before = context_of(m1.admin_env())
+        etcdctl(m1, "put", "greeting", "hello")
+        etcdctl(m1, "snapshot", "save", tmp_path / "backup.db")
+        restore = ("restore", tmp_path / "backup.db", "--data-dir", m1.data_dir)
+        assert "has the data of a member" in kvserver(*restore, code=1)
+        m1.wipe()
+        machines.token_file.write_text(JoinToken(int(time.time()) - 2 * 86_400).text())
+        m1.start(wait=False).wait_logged("it is lost")
+        m1.stop()
+        assert "clients need new certificates" in kvserver(*restore)
+        m1.start()
+        assert etcdctl(m1, "get", "greeting") == "greeting\nhello\n"
+        assert is_refused(m1, before)
+
+
+def test_the_life_of_a_spare_in_a_cluster_with_users(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, args=["--bcrypt-cost=4"]) as machines:
+        m1, spare = machines["m1"], machines.add("spare")
+        spare.args.append(f"--wal-dir={tmp_path / 'log'}")
+        env = m1.admin_env()
+        with m1.client() as kv:
+            kv.auth.add_user("root", "secret")
+            kv.auth.grant_role("root", "root")
+            kv.auth.enable()
+
+        first = JoinToken.read(machines.token_file).verifier().id
+        second = kvserver("token", "create", env=env)
+        assert first in kvserver("token", "list", env=env)
+        kvserver("token", "revoke", first, env=env)
+        spare.start(wait=False).wait_logged("the token is not accepted there")
+        assert "spare" not in etcdctl(m1, "member", "list")
+        assert os.listdir(spare.home) == ["machine.json"]
+        machines.token_file.write_text(second)
+        spare.wait_ready()
+        assert JoinToken.read(machines.token_file).verifier().id in m1.log()
+
+        printed = kvserver("cert", "client", "shop", "--out", tmp_path / "shop", env=spare.admin_env())
+        with Client(m1.client_url, tls=context_of(exported(printed))) as kv, pytest.raises(ClientError, match="denied"):
+            kv.put("a", "b")
+        assert "is a member" in kvserver("cert", "revoke", "spare", env=env, code=1)
+
+        # All certificates end while the machines are off.
+        authorities = Authorities(read_files(m1.home, SAVED))
+
+        def expire(machine: JoiningProcess) -> None:
+            home = Home(machine.data_dir)
+            home.write(authorities.sign_machine(home.signing_request(machine.name, []), days=0))
+
+        def is_renewed(machine: JoiningProcess) -> bool:
+            shown = x509.load_pem_x509_certificate((machine.home / "member.crt").read_bytes())
+            return (shown.not_valid_after_utc - datetime.now(UTC)).days > 365
+
+        for machine in machines:
+            machine.kill()
+            expire(machine)
+        machines.start()
+        assert all(map(is_renewed, machines))
+
+        # Running members renew theirs without a token.
+        machines.token_file.unlink()
+        for machine in machines:
+            expire(machine)
+        until(lambda: all(map(is_renewed, machines)))
+        machines.token_file.write_text(second)
+
+        def spare_id() -> str:
+            return next(line for line in etcdctl(m1, "member", "list").splitlines() if "spare" in line).split(",")[0]
+
+        # Removed while it runs, and while it is off.
+        for runs in (True, False):
+            old, former = spare_id(), context_of(spare.admin_env())
+            if not runs:
+                spare.kill()
+            etcdctl(m1, "member", "remove", old)
+            machines.start(wait=False)
+            until((spare.data_dir / f"replaced-{old}").exists)
+            spare.wait_ready()
+            assert spare_id() != old
+            assert list((tmp_path / "log" / f"replaced-{old}").glob("*.wal"))
+        kvserver("cert", "revoke", "spare", env=env)
+        until(lambda: is_refused(m1, former))
+        assert not is_refused(m1, context_of(spare.admin_env()))
+
+        assert not read_files(spare.home, KEYS)
+        etcdctl(m1, "member", "promote", spare_id())
+        until(lambda: read_files(spare.home, KEYS) == read_files(m1.home, KEYS))
+        assert not [machine.name for machine in machines if "Traceback" in machine.log()]
