@@ -27,6 +27,7 @@ from kvserver.api.signed_tokens import SignedTokens
 from kvserver.api.times import time_methods
 from kvserver.api.timing import CallTimes
 from kvserver.config import STREAMS_UNLIMITED, Config
+from kvserver.config.joining import CLUSTER_FOLDER
 from kvserver.errors import MemberRemovedError, StartupError
 from kvserver.flags import address_of
 from kvserver.metrics import Metrics
@@ -40,7 +41,6 @@ from kvserver.node.shell.runner import Runner
 from kvserver.node.shell.slow_requests import SlowRequests
 from kvserver.node.start import founding
 from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
-from kvserver.node.start.data_dir import CLUSTER_FOLDER
 from kvserver.node.start.founding import ClusterView, encode_members, is_expected
 from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.runtime import Clock, Rng, SystemClock, system_rng

@@ -40,6 +40,21 @@ from kvserver.web.listener import Listener
 log = logging.getLogger(__name__)
 
 
+async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[str]]:
+    """Return how the machines stand that answer, by URL, and why the others do not."""
+    failures = []
+
+    async def ask(url: str) -> Json | None:
+        try:
+            return await call(url, token, {"ask": "standing"}, limits.JOIN_CONNECT_SECONDS)
+        except KvError as error:
+            failures.append(error.message)
+            return None
+
+    answers = await asyncio.gather(*map(ask, urls))
+    return {url: answer for url, answer in zip(urls, answers, strict=True) if answer}, failures
+
+
 class Arrival:
     """One machine's way into a cluster.
 
@@ -116,7 +131,7 @@ class Arrival:
             )
         formation = self._formation
         machine = formation.standing().machine
-        answers = await self._ask(formation.whom_to_ask(urls))
+        answers, self._failures = await ask_standings(formation.whom_to_ask(urls), self._token)
         standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
         step = formation.decide(urls, standings, self._hindrance(beginning))
         if isinstance(step, Promise):
@@ -129,7 +144,7 @@ class Arrival:
             await self._join(machine, step.cluster_id, via, answers[via])
             if beginning.backup and home.record.cluster_id:
                 log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data there")
-        elif size:
+        elif size or any(one.cluster_id for one in standings.values()):
             return step.reason
         else:
             return "no member answers, and founding takes an odd number of addresses, or a DNS name and --cluster-size"
@@ -152,23 +167,9 @@ class Arrival:
             return Hindrance.FORMER_MEMBER
         return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
 
-    async def _ask(self, urls: Sequence[str]) -> dict[str, Json]:
-        """Return how the machines stand that answer, by URL."""
-        self._failures = []
-
-        async def ask(url: str) -> Json | None:
-            try:
-                return await call(url, self._token, {"ask": "standing"}, limits.JOIN_CONNECT_SECONDS)
-            except KvError as error:
-                self._failures.append(error.message)
-                return None
-
-        answers = await asyncio.gather(*map(ask, urls))
-        return {url: answer for url, answer in zip(urls, answers, strict=True) if answer}
-
     async def _find(self, urls: Sequence[str]) -> list[str]:
         """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
-        answers = await self._ask(urls)
+        answers, self._failures = await ask_standings(urls, self._token)
         own = [url for url, answer in answers.items() if answer["id"] == self._home.record.id]
         listen_url = self._config.listen_peer_urls[0]
         seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
@@ -205,8 +206,7 @@ class Arrival:
         machine = next(founder for founder in charter.founders if founder.id == home.record.id)
         if files := home.record.proposed[str(charter.cluster_id)]:
             home.write(files | Authorities(files).sign_machine(self._signing_request(machine)))
-        record = self._record(machine, charter.cluster_id)
-        home.save(replace(record, promise=charter, first_token=self._token.verifier().encode()))
+        home.save(replace(self._record(machine, charter.cluster_id), promise=charter))
         log.info("founding cluster %x of %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
 
     async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
@@ -241,4 +241,11 @@ class Arrival:
 
     def _record(self, machine: Applicant, cluster_id: int) -> MachineRecord:
         content = self._home.record.content
-        return MachineRecord(machine.id, content, cluster_id=cluster_id, name=machine.name, peer_urls=machine.peer_urls)
+        return MachineRecord(
+            machine.id,
+            content,
+            cluster_id=cluster_id,
+            name=machine.name,
+            peer_urls=machine.peer_urls,
+            first_token=self._token.verifier().encode(),
+        )

@@ -9,19 +9,21 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvserver.cluster import addresses, restoring
-from kvserver.cluster.arrival import Arrival
+from kvserver.cluster.arrival import Arrival, ask_standings
 from kvserver.cluster.channel import Answerer
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import OPERATOR_URL, Home
 from kvserver.cluster.ledger import TrustLedger
 from kvserver.cluster.registrar import Registrar
 from kvserver.cluster.signer import Signer
+from kvserver.cluster.tokens import JoinToken
 from kvserver.cluster.upkeep import Upkeep, renew_alone
 from kvserver.config import Config
 from kvserver.errors import ConfigError
 from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
 from kvserver.node.start.data_dir import has_log
+from kvserver.node.start.force_new_cluster import FORCED
 from kvserver.node.start.founding import Identity
 from kvserver.node.start.pairing import Pairing
 from kvserver.runtime import Clock, Rng
@@ -79,9 +81,19 @@ class Attendant:
                 "log. To keep that data, start as before without --join and run 'kvserver token create --data-dir "
                 f"{given.data_path}'; to join another cluster, use empty directories"
             )
+        elif given.force_new_cluster and not (home.path / FORCED).exists():
+            await self._refuse_beside_leader()
         config = addresses.member_config(given, home)
         renew_alone(config, home)
         return self._first_start(config) if is_new else (config, None)
+
+    async def _refuse_beside_leader(self) -> None:
+        """Refuse to force a second cluster, as would happen if the flag were added to the line of all machines."""
+        token = JoinToken.read(self._given.token_file)
+        answers, _ = await ask_standings(await addresses.join_urls(self._given), token)
+        for url, answer in answers.items():
+            if answer.get("has_majority"):
+                raise ConfigError(f"--force-new-cluster would make a second cluster: the one at {url} has its majority")
 
     def _first_start(self, config: Config) -> tuple[Config, Identity]:
         record = self._home.record
@@ -118,7 +130,7 @@ class Attendant:
         healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
         metrics.add_source(healer.samples)
         registrar = Registrar(config, engine, home, ledger, signer, healer)
-        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, registrar, on_removed)
+        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, registrar, healer, on_removed)
         upkeep.offer_admin_env()
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
         self._tasks = [asyncio.create_task(healer.run()), asyncio.create_task(upkeep.run())]

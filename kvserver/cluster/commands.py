@@ -21,10 +21,9 @@ from kvserver.cluster.authorities import KEYS, MEMBERS_CA, SAVED, Authorities, f
 from kvserver.cluster.channel import Json, NoAnswerError, call
 from kvserver.cluster.home import OPERATOR_URL, Home
 from kvserver.cluster.tokens import NO_AUTHORITY, JoinToken
-from kvserver.config.joining import join_url
+from kvserver.config.joining import CLUSTER_FOLDER, join_url
 from kvserver.config.options import DEFAULT_NAME
 from kvserver.errors import KvError, StartupError
-from kvserver.node.start.data_dir import CLUSTER_FOLDER
 from kvserver.security.cert_directory import CERTIFICATE_DAYS, check_name
 from kvserver.security.issuing import new_key, public_key_of, replace_file
 from kvserver.security.settings import client_environment
@@ -85,7 +84,7 @@ class LocalMember:
         except NoAnswerError as error:
             raise NoAnswerError(
                 f"the member of {self.home.data_path} does not answer at {error}. It has to run, with this release; "
-                "if it listens for members elsewhere, give --peer-address"
+                "if it listens elsewhere, give --peer-address. 'kvserver token create --new' needs no member"
             ) from error
 
 

@@ -26,8 +26,8 @@ from typing import Any, Self
 from kvserver.cluster.authorities import KEYS, MEMBERS_CA, PemFiles, SigningRequest, read_files
 from kvserver.cluster.formation import Charter, JsonValue
 from kvserver.cluster.tokens import NO_AUTHORITY, JoinToken
+from kvserver.config.joining import CLUSTER_FOLDER
 from kvserver.errors import DataDirError
-from kvserver.node.start.data_dir import CLUSTER_FOLDER
 from kvserver.security.issuing import new_key, public_key_of, replace_file
 from kvserver.storage import Lock, OsFileSystem
 
@@ -52,7 +52,7 @@ class MachineRecord(JsonValue):
         name: its name as a member.
         peer_urls: where the others reach it.
         has_plain_clients: whether the cluster, founded by a list, serves its clients without TLS.
-        first_token: of a founder, the token's verifier until the cluster has it.
+        first_token: the verifier of the token that it came with, until it knows the cluster's.
         is_removed: whether its data has to be put aside.
     """
 

@@ -76,7 +76,7 @@ class Registrar:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
         await self._ledger.catch_up()
         first = self._home.record.first_token
-        if first and not self._ledger.has_begun:
+        if first and self._home.record.promise and not self._ledger.has_begun:
             settings = {TOKEN + Verifier.decode(first).id: first, **authority_settings(self._home.read(*SAVED))}
             try:
                 await self._ledger.begin(settings)
@@ -126,6 +126,7 @@ class Registrar:
             "id": machine.id,
             "standing": Standing(machine, promise=self._home.record.promise, cluster_id=cluster_id),
             "caller": host,
+            "has_majority": bool(engine.raft.leader_id) and engine.member_id in engine.machine.conf_state.voters,
             "plain_peers": are_plain(machine.peer_urls),
             "plain_clients": are_plain(config.listen_client_urls),
         }

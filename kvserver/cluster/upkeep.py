@@ -2,6 +2,8 @@
 
 A member in touch with its cluster needs no token for any of it. One without a leader asks with the token whether it was
 removed, and for a certificate if its own has ended: the others may not be able to tell it over their own connections.
+
+Files are written on the loop: that is rare, and a thread could go on writing after the data was put aside.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from kvserver.cluster.authorities import (
 )
 from kvserver.cluster.channel import call
 from kvserver.cluster.formation import Applicant
+from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import Home, MachineRecord
 from kvserver.cluster.ledger import TrustLedger, holder_of
 from kvserver.cluster.registrar import Registrar
@@ -80,6 +83,7 @@ class Upkeep:
     ledger: TrustLedger
     signer: Signer
     registrar: Registrar
+    healer: Healer
     on_removed: Callable[[], None]
     _told: set[str] = field(default_factory=set)
     _has_admin_env: bool = False
@@ -108,7 +112,7 @@ class Upkeep:
 
     async def _look(self) -> set[str]:
         """Do what is due; return what a person has to see to."""
-        await asyncio.to_thread(renew_alone, self.config, self.home)
+        renew_alone(self.config, self.home)
         if self.engine.is_leaderless:
             return await self._report_back() if self.given.join else set()
         if not self.engine.background_tasks.is_published:
@@ -122,29 +126,31 @@ class Upkeep:
         return {self._token_trouble(), self._revocation_trouble()} - {""}
 
     async def _keep_record(self) -> None:
-        """Forget the first token; give a member that began by a list a record, so that it can go on with ``--join``."""
+        """Tell the cluster of a new address. A member that began by a list gets a record, to go on with ``--join``."""
         config, engine, record = self.config, self.engine, self.home.record
-        if record.first_token:
-            await asyncio.to_thread(self.home.save, replace(record, first_token=""))
-        elif record.id != engine.member_id or not self.given.join:
-            wanted = replace(
-                record if record.id == engine.member_id else MachineRecord(engine.member_id),
+        peer_urls = config.initial_advertise_peer_urls
+        if self.given.join:
+            if peer_urls != record.peer_urls:
+                await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
+            record = replace(record, first_token="", peer_urls=peer_urls)
+        elif own := engine.machine.membership.get(engine.member_id):
+            record = MachineRecord(
+                engine.member_id,
                 cluster_id=engine.machine.headers.cluster_id,
                 name=config.name,
-                peer_urls=own.peer_urls if (own := engine.machine.membership.get(engine.member_id)) else (),
+                peer_urls=own.peer_urls,
+                has_plain_clients=addresses.are_plain((*own.peer_urls, *config.listen_client_urls)),
             )
-            is_plain = addresses.are_plain((*wanted.peer_urls, *config.listen_client_urls))
-            wanted = replace(wanted, has_plain_clients=is_plain)
-            if wanted.peer_urls and wanted != record:
-                await asyncio.to_thread(self.home.save, wanted)
+        if record != self.home.record:
+            self.home.save(record)
 
     async def _keep_certificates(self) -> None:
         home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()
         if home.read(*public) != public:
-            await asyncio.to_thread(home.write, public)
+            home.write(public)
         self.signer.ask_for_keys()
         if request := due_request(self.config, home):
-            await asyncio.to_thread(_keep, home, await self.signer.machine(request, member_id))
+            _keep(home, await self.signer.machine(request, member_id))
         certificates = home.read(*MACHINE_CERTIFICATES).values()
         await self.ledger.note_issued(certificates, holder_of("members", self.config.name), member_id)
         self.offer_admin_env()
@@ -196,6 +202,6 @@ class Upkeep:
                 self.on_removed()
                 return set()
             if signing:
-                await asyncio.to_thread(_keep, home, answer["files"])
+                _keep(home, answer["files"])
                 return set()
         return failures if signing else set()

@@ -11,6 +11,9 @@ from kvserver.flags import address_of, parse_url, parse_words
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 
+CLUSTER_FOLDER = "member/cluster"
+"""What ``kvserver.cluster`` keeps below the data directory; not there unless tokens are used."""
+
 _HOST_NAME = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}")
 
 

@@ -10,13 +10,15 @@ import shlex
 import shutil
 import socket
 import ssl
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
+from io import StringIO
 from pathlib import Path
 from typing import Any, Self
+from unittest.mock import patch
 
+from kvserver.cli import main
 from kvserver.cluster.tokens import JoinToken
 from recipes.sync import Client
 from tests.support.clusters import OURS
@@ -35,10 +37,10 @@ def until(condition: Callable[[], object], what: Callable[[], str] = str) -> Non
 
 def kvserver(*arguments: object, env: Mapping[str, str] | None = None, code: int = 0) -> str:
     """Run a command that has to end with this code; return its output, or its complaint if it fails."""
-    command = [*OURS, *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, env={**os.environ, **(env or {})}, check=False)
-    assert done.returncode == code, done.stderr
-    return done.stderr if code else done.stdout
+    output, complaints = StringIO(), StringIO()
+    with patch.dict(os.environ, env or {}), redirect_stdout(output), redirect_stderr(complaints):
+        assert main([*map(str, arguments)]) == code, complaints.getvalue()
+    return (complaints if code else output).getvalue()
 
 
 def exported(text: str) -> dict[str, str]:

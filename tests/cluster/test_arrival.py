@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import threading
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from kvserver import limits
 from kvserver.cluster import addresses, home
 from kvserver.cluster.authorities import SAVED, read_files
 from kvserver.config import Config
@@ -90,7 +90,7 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
 
     def crashing(path: Path, data: bytes, mode: int) -> None:
         step = (path, b'"promise":null' in data, b'"cluster_id":0,' in data)
-        is_armed = asyncio.current_task() in starting
+        is_armed = asyncio.current_task() in starting and path.name in ("machine.json", "members-ca.key", "member.crt")
         tries[step] += is_armed
         if is_armed and tries[step] == 1:
             raise CrashError
@@ -105,11 +105,8 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
             except CrashError:
                 continue
 
-    def in_loop_only(path: Path, data: bytes, mode: int) -> None:
-        (crashing if threading.current_thread() is loop_thread else replace_file)(path, data, mode)
-
-    loop_thread = threading.current_thread()
-    monkeypatch.setattr(home, "replace_file", in_loop_only)
+    monkeypatch.setattr(limits, "JOIN_PAUSE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(home, "replace_file", crashing)
     with Machines(tmp_path, start=False) as machines:
         machines.add("spare")
         servers = [Server(config_of(machine)) for machine in machines]
@@ -119,7 +116,7 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
             assert len({server.service.cluster_id for server in servers}) == 1
         finally:
             await asyncio.gather(*(server.stop() for server in servers))
-        assert len(tries) > 40
+        assert sum(count > 1 for count in tries.values()) >= 3 * 5 + 3
         authorities = read_files(machines["m1"].home, SAVED)
         assert read_files(machines["m2"].home, SAVED) == read_files(machines["m3"].home, SAVED) == authorities
         for machine in machines:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -12,9 +13,14 @@ from recipes.sync import Client
 from tests.cluster.machines import Machines, context_of, kvserver, until
 from tests.released.checkout import SECOND, server
 from tests.released.test_upgrade import run_with
-from tests.support.clusters import OURS, ClusterProcesses
+from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+
+def metrics_of(member: MemberProcess) -> str:
+    with urlopen(f"{member.client_url}/metrics", timeout=60) as answer:
+        return str(answer.read().decode())
 
 
 def test_a_plain_cluster_gets_a_token_once_its_last_member_has_moved(tmp_path: Path) -> None:
@@ -32,6 +38,8 @@ def test_a_plain_cluster_gets_a_token_once_its_last_member_has_moved(tmp_path: P
         assert "kvserver.cluster" not in second.log_path.read_text()
 
         run_with(third, OURS)
+        link = f'Remote="{third.founding_id:x}"}} 1'
+        until(lambda: any("active_peers" in line and link in line for line in metrics_of(first).splitlines()))
         machines.token_file.write_text(kvserver(*create))
         machines.join.append(second.peer_url)
         with machines.add("new").start().client() as kv:

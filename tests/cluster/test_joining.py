@@ -189,3 +189,27 @@ def test_the_life_of_a_spare_in_a_cluster_with_users(tmp_path: Path) -> None:
         etcdctl(m1, "member", "promote", spare_id())
         until(lambda: read_files(spare.home, KEYS) == read_files(m1.home, KEYS))
         assert not [machine.name for machine in machines if "Traceback" in machine.log()]
+
+
+def test_a_member_moves_and_a_cluster_is_forced_only_once(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1) as machines:
+        m1, spare = machines["m1"], machines.add("spare").start()
+        spare.kill()
+        spare.args = ["--force-new-cluster"]
+        assert spare.start(wait=False).wait_end() == 1
+        assert "would make a second cluster" in spare.log()
+
+        moved = f"https://localhost:{spare.port + 1}"
+        spare.args = [f"--initial-advertise-peer-urls={moved}"]
+        spare.start()
+        until(lambda: [moved] in [member["peerURLs"] for member in m1.members()])
+
+        m1.kill()
+        m1.args = ["--force-new-cluster"]
+        m1.start()
+        until(lambda: len(m1.members()) == 2 and any(spare.data_dir.glob("replaced-*")))
+        ids = [member["ID"] for member in m1.members()]
+        m1.kill()
+        m1.start()
+        assert "--force-new-cluster is ignored" in m1.log()
+        assert [member["ID"] for member in m1.members()] == ids

@@ -18,7 +18,7 @@ from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start import founding
 from kvserver.node.start.data_dir import DataDir, has_log, open_data_dir
-from kvserver.node.start.force_new_cluster import force_new_cluster
+from kvserver.node.start.force_new_cluster import force_new_cluster, forcing_once
 from kvserver.node.start.founding import ClusterView, Identity
 from kvserver.node.start.replay import replay
 from kvserver.raft import ConfChange, EntryType, InitialState, RawNode, Snapshot
@@ -60,7 +60,8 @@ def assemble(
     """
     data_dir = open_data_dir(fs, config.data_path, config.wal_path, partial(_found, config, view, identity))
     try:
-        return Assembly(_build_engine(config, data_dir, rng), data_dir)
+        with forcing_once(config, fs) as effective:
+            return Assembly(_build_engine(effective, data_dir, rng), data_dir)
     except BaseException:
         data_dir.wal.close()
         data_dir.lock.release()

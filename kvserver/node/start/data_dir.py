@@ -35,9 +35,6 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 
-CLUSTER_FOLDER = "member/cluster"
-"""What ``kvserver.cluster`` keeps below the data directory; not there unless tokens are used."""
-
 UNKNOWN_SUFFIX = ".unknown"
 """Of a snapshot that is kept for the operator, since it may be that of another log."""
 

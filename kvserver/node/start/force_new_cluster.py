@@ -9,15 +9,47 @@ is never taken for a continuation of this one.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 
+from kvserver.config import Config
+from kvserver.config.joining import CLUSTER_FOLDER
 from kvserver.errors import DataDirError
 from kvserver.node.core import formats
 from kvserver.node.core.membership import promotion, removal
 from kvserver.node.start.data_dir import DataDir
 from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState
 from kvserver.raft.confchange import apply_change
+from kvserver.storage import FileSystem
 
 log = logging.getLogger(__name__)
+
+FORCED = "forced"
+"""An empty file that says that the flag was obeyed, and has been given at every start since."""
+
+
+@contextmanager
+def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
+    """Yield the configuration to start with: in a cluster with tokens, without the flag if that was left standing.
+
+    Such a cluster grows again by itself. Forced again, the others would give up their newer data for this member's.
+    """
+    folder = config.data_path / CLUSTER_FOLDER
+    if not fs.is_dir(str(folder)):
+        yield config
+        return
+    was_forced = FORCED in fs.listdir(str(folder))
+    if was_forced and config.force_new_cluster:
+        log.warning("--force-new-cluster is ignored: it counts again only after a start without it")
+        yield replace(config, force_new_cluster=False)
+        return
+    yield config
+    if was_forced:
+        fs.unlink(str(folder / FORCED))
+    elif config.force_new_cluster:
+        fs.open(str(folder / FORCED), create=True).close()
+    fs.fsync_dir(str(folder))
 
 
 def force_new_cluster(data_dir: DataDir, state: ConfState) -> None:
