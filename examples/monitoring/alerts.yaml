@@ -111,6 +111,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has opened {{ $value | humanizePercentage }} of the files and connections it may."
 
+      - alert: KvserverHealingWaits
+        expr: max by (job) (kvserver_cluster_waiting{job=~"kvserver.*"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} lacks a voter and has not healed itself."
+
       - alert: KvserverBackupOld
         expr: time() - max by (job) (kvserver_backup_last_success_timestamp_seconds{job=~"kvserver.*"}) > 86400
         for: 15m

@@ -275,15 +275,18 @@ class Formation:
             if hindrance:
                 return (
                     f"no machine of --join has data, and {machine} {_HINDRANCES[hindrance]}. If there was a cluster, "
-                    "it is lost: restore a backup with --initial-snapshot. To begin a new one, give all machines empty "
-                    "data directories and a new token from 'kvserver token create'"
+                    "it is lost: run 'kvserver restore BACKUP' on each machine. To begin a new one, give all machines "
+                    "empty data directories and a token from 'kvserver token create --new'"
                 )
         if self._machine not in machines:
             return f"this machine is not in --join, and joins when {_named(machines)} have founded the cluster"
         if len({machine.name for machine in machines}) < len(machines):
             return f"two of {_named(machines)} have the same name; give each its own --name"
         if others := [one.machine for one in standings if one.content != self._content]:
-            return f"{_named(others)} would begin with other data; give all machines the same --initial-snapshot"
+            return (
+                f"{_named(others)} would begin with other data; give all the same backup and authorities, and own "
+                "certificates to all or none"
+            )
         return ""
 
     def _disagreement(self, standings: Sequence[Standing]) -> str:

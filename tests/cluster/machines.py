@@ -124,7 +124,9 @@ class JoiningProcess(ServerProcess):
 
     def client(self) -> Client:
         """Return a client of this machine alone."""
-        return Client(self.client_url, tls=self.context, timeout=PATIENCE_SECONDS)
+        # gRPC changes the context that it is given, which then is of no use for HTTP/1.
+        tls = context_of(self.admin_env()) if (self.data_dir / "admin.env").exists() else self.context
+        return Client(self.client_url, tls=tls, timeout=PATIENCE_SECONDS)
 
     def members(self) -> list[dict[str, Any]]:
         """Return the members that it knows, as the JSON gateway lists them."""

@@ -27,7 +27,7 @@ def step(**changes: Standing | None) -> object:
         ({"a": Standing(D)}, "this machine is not in --join"),
         ({"c": Standing(replace(C, name="b"))}, "its own --name"),
         ({"c": Standing(C, content="backup")}, "c (https://c) would begin with other data"),
-        ({"c": Standing(C, hindrance=Hindrance.OLD_TOKEN)}, "restore a backup"),
+        ({"c": Standing(C, hindrance=Hindrance.OLD_TOKEN)}, "kvserver restore"),
         ({"c": Standing(C, (2, 3, 4))}, "the same --join"),
         ({}, "b has not answered at https://b"),
         ({"b": Standing(B, cluster_id=7), "c": Standing(C, cluster_id=8)}, "7 at b, 8 at c"),

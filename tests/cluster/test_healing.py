@@ -167,6 +167,7 @@ def test_a_lost_majority_is_told(tended: Tended) -> None:
     tended.cluster.isolate(tended.follower.member_id)
     tended.wait(16)
     assert "--force-new-cluster" in tended.report().waiting[0]
+    assert tended.healers[tended.follower.member_id].samples()["kvserver_cluster_waiting"] == 1
 
 
 def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:

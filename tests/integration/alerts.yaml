@@ -148,6 +148,18 @@ tests:
           - exp_labels: {severity: warning, job: kvserver}
             exp_annotations: {summary: kvserver has had no good backup for a day.}
 
+  - name: a spare replaces one voter, and none is left for the next
+    interval: 1m
+    input_series:
+      - {series: 'kvserver_cluster_waiting{job="kvserver", instance="a"}', values: "1x5 0x10 1x30"}
+    alert_rule_test:
+      - {alertname: KvserverHealingWaits, eval_time: 5m, exp_alerts: []}
+      - alertname: KvserverHealingWaits
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver}
+            exp_annotations: {summary: kvserver lacks a voter and has not healed itself.}
+
   - name: nobody renews a certificate
     interval: 1m
     input_series:

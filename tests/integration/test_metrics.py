@@ -80,7 +80,7 @@ def queries() -> list[str]:
 
 
 def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -> None:
-    known = {*labels, "up"}
+    known = {*labels, "up", "kvserver_cluster_waiting"}  # with a join token only; see tests/cluster/test_healing.py
     for query in queries():
         # Names are what stands before braces; within them, and after by, on and without, there are labels.
         selected = re.findall(r"(\w+)\{([^}]*)\}", query)

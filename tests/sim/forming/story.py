@@ -8,7 +8,7 @@ from functools import partial
 from random import Random
 
 from kvserver.cluster.policy import SHRINKING, HealingTimes, resizing, wanted_size
-from kvserver.raft import Message, MessageType
+from kvserver.raft import Message, MessageType, ProgressState
 from tests.sim.forming.box import Box
 from tests.sim.forming.judge import ClusterRecord, Judge, RuleBrokenError
 
@@ -127,6 +127,7 @@ class Story:
                 box.heard_at[from_id] = self.ticks[box]
             elif not message.reject:
                 box.acknowledged_at.setdefault(from_id, self.now)
+                self.loading.pop(from_id, None)  # a late answer can make the snapshot needless
         box.raft.step(message)
         box.turn()
         return True
@@ -143,7 +144,9 @@ class Story:
                 raft.report_snapshot(message.to_id, ok=arrived)
 
         self.count("snapshot", message.to_id)
-        self.loading[message.to_id] = (message.from_id, message.term)
+        progress = raft and raft.status().progress.get(message.to_id)
+        if progress and progress.state is ProgressState.SNAPSHOT:  # else it is needless already
+            self.loading[message.to_id] = (message.from_id, message.term)
         self.later(arrive, 12)
 
     def _tell_removed(self) -> None:

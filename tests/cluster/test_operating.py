@@ -1,0 +1,52 @@
+"""What an operator sees of a real cluster that heals itself. ``trials`` has the cases that take longer."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+from recipes.console.connection import Connection
+from recipes.console.options import Options
+from recipes.console.server import Console
+from recipes.sync import Lock
+from tests.cluster.machines import PATIENCE_SECONDS, JoiningProcess, Machines, context_of, until
+from tests.cluster.trials import kvctl, voters, wait_replaced
+from tests.recipes.console.people import Person
+
+PATIENT = ("--command-timeout=60s", "--dial-timeout=60s")
+
+
+async def members_page(machine: JoiningProcess) -> str:
+    env = machine.admin_env()
+    connection = Connection(
+        (machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=PATIENCE_SECONDS
+    )
+    async with Console(connection, Options(port=0)) as console:
+        person = Person(console.url)
+        await person.get("/members")
+        return person.text
+
+
+def test_a_silent_voter_is_shown_until_a_spare_has_taken_its_place(tmp_path: Path) -> None:
+    with Machines(tmp_path, args=["--replace-after=1s"]) as machines:
+        first = machines["m1"]
+        before = voters(first)
+        machines["m3"].stop()
+
+        def shows(pattern: str, *flags: str) -> bool:
+            done = kvctl(first, "member", "list", *flags)
+            return bool(re.search(pattern, done.stdout + done.stderr, re.DOTALL))
+
+        until(lambda: shows(r"false, voter \(silent for \d+ s\).*Waiting: m3 .* there is no spare"))
+        page = r"heals itself.*The cluster waits m3.*silent for \d"
+        until(lambda: re.search(page, asyncio.run(members_page(first))))
+        spare = machines.add("m4").start()
+        with spare.client() as kv, Lock(kv, "a spare serves everything"):
+            assert kv.get("nothing") is None
+        wait_replaced(first, before)
+        until(lambda: shows(r"ROLE.*leader", "-w", "table"))
+        assert "must be odd" in kvctl(first, "cluster", "resize", "4", *PATIENT).stderr
+        assert "such as 3 or 5" in kvctl(first, "cluster", "resize", "many").stderr
+        assert kvctl(first, "cluster", "resize", "5", *PATIENT).stdout == "Cluster size set to 5\n"
+        until(lambda: shows("3 of 5 machines vote: start 2 more"))
