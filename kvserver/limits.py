@@ -527,6 +527,9 @@ HEALING_NAMESAKE_SECONDS = 10.0
 HEALING_WELL_SECONDS = 10.0
 """How long a spare must have kept up before it may vote: one that fails again and again is no replacement."""
 
+HEALING_FORGET_SECONDS = 300.0
+"""A silent spare stays at least this long, however short ``--replace-after`` is: it may be starting."""
+
 HEALING_WINDOW_SECONDS = 3600.0
 """Within this time spares replace at most a minority of the voters: more points to the network, not to machines."""
 

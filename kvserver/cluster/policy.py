@@ -40,6 +40,7 @@ class HealingTimes:
     lapse_seconds: float = limits.HEALING_LAPSE_SECONDS
     namesake_seconds: float = limits.HEALING_NAMESAKE_SECONDS
     well_seconds: float = limits.HEALING_WELL_SECONDS
+    forget_seconds: float = limits.HEALING_FORGET_SECONDS
     window_seconds: float = limits.HEALING_WINDOW_SECONDS
 
 
@@ -260,8 +261,10 @@ class HealingPolicy:
 
     def _forget(self) -> MemberDecision | SettingsDecision | None:
         for spare in self._spares:
-            if spare.name and self._is_overdue(spare):  # one without a name was added by hand, and is still to start
-                words = f"removed the spare {_named(spare)}, silent for longer than --replace-after"
+            silent_seconds = self.contacts.silent_seconds(spare.member_id)
+            # One without a name was added by hand, and is still to start.
+            if spare.name and self._is_overdue(spare) and silent_seconds >= self._times.forget_seconds:
+                words = f"removed the spare {_named(spare)}, silent for {silent_seconds:.0f} s"
                 return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
         recent = self._recent()
         return self._note(recent) if recent != self._noted() else None

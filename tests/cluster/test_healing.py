@@ -149,6 +149,14 @@ def test_spares_replace_one_of_three_in_an_hour(tended: Tended) -> None:
     assert tended.voters == {tended.leader.member_id, tended.follower.member_id, 5}
 
 
+def test_a_spare_has_five_minutes_to_start(tended: Tended) -> None:
+    assert tended.apply(spare(4)) == b""
+    tended.wait(299)
+    assert tended.leader.machine.conf_state.learners == (4,)
+    tended.wait(2)
+    assert not tended.leader.machine.conf_state.learners
+
+
 def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
     assert "must be odd" in refusal(tended.resize(4), Code.INVALID_ARGUMENT)
     tended.join(spare(4))

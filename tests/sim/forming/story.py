@@ -24,7 +24,12 @@ class Story:
         self.now = 0
         self.counts: Counter[str] = Counter()
         self.times = HealingTimes(
-            rng.choice((0, 5, 5, 5)), lapse_seconds=2, namesake_seconds=3, well_seconds=1.5, window_seconds=25
+            rng.choice((0, 5, 5, 5)),
+            lapse_seconds=2,
+            namesake_seconds=3,
+            well_seconds=1.5,
+            forget_seconds=5,
+            window_seconds=25,
         )
         self.judge = Judge(self)
         self.owners: dict[int, Box] = {}
