@@ -41,6 +41,7 @@ subtrees:
       - file: how-to/upgrade-a-cluster
       - file: how-to/change-the-members
       - file: how-to/run-on-kubernetes
+      - file: how-to/run-a-cluster-by-hand
       - file: how-to/move-to-an-etcd-cluster
       - file: how-to/move-from-an-etcd-cluster
   - caption: Concepts

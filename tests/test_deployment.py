@@ -12,8 +12,11 @@ from pathlib import Path
 
 import yaml
 
+from kvserver.cluster.home import Home
 from kvserver.config import Config
+from kvserver.config.joining import founders_expected
 from kvserver.node.start.founding import found
+from tests.cluster.machines import exported
 
 ROOT = Path(__file__).resolve().parents[1]
 DEPLOY = ROOT / "examples" / "deploy"
@@ -38,15 +41,23 @@ def check_cluster(members: list[Config], *, size: int) -> None:
     assert len({member.advertise_client_urls for member in members}) == size
 
 
-def test_the_compose_file_founds_one_cluster() -> None:
+def check_joining(config: Config, hosts: list[str], environment: dict[str, str], tmp_path: Path) -> None:
+    """Check that a line founds a cluster of these hosts, and that the variables name the files of admin.env."""
+    assert (list(config.join), founders_expected(config), config.notices) == (hosts, 3, ())
+    home = Home(tmp_path)
+    home.write_admin_env(["https://127.0.0.1:2379"])
+    assert exported(home.admin_env.read_text().replace(str(tmp_path), config.data_dir)).items() <= environment.items()
+
+
+def test_the_compose_file_founds_one_cluster(tmp_path: Path) -> None:
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
-    members = []
     ports = set()
     for name, service in compose["services"].items():
         config = Config.load([*entrypoint()[1:], *service["command"]], service["environment"])
-        members.append(config)
-        assert config.name == name
-        assert all(f"//{name}:" in url for url in (*config.advertise_client_urls, *config.initial_advertise_peer_urls))
+        check_joining(config, list(compose["services"]), service["environment"], tmp_path)
+        [secret] = service["secrets"]
+        assert config.token_file == f"/run/secrets/{secret}"
+        assert secret in compose["secrets"]
         [volume] = service["volumes"]
         assert volume == f"{name}:{config.data_dir}"
         assert name in compose["volumes"]
@@ -56,7 +67,6 @@ def test_the_compose_file_founds_one_cluster() -> None:
         assert service["healthcheck"]["test"][1] in SCRIPTS
         assert (DEPLOY / service["build"]["context"] / service["build"]["dockerfile"]).resolve() == CONTAINERFILE
     assert len(ports) == 3
-    check_cluster(members, size=3)
 
 
 def test_the_image_has_what_the_package_needs() -> None:
@@ -71,22 +81,25 @@ def test_the_image_has_what_the_package_needs() -> None:
     assert entrypoint()[0] in SCRIPTS
 
 
-def test_the_stateful_set_founds_one_cluster() -> None:
+def test_the_stateful_set_founds_one_cluster(tmp_path: Path) -> None:
     documents = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
     [stateful] = [each for each in documents if each["kind"] == "StatefulSet"]
     services = {each["metadata"]["name"]: each["spec"] for each in documents if each["kind"] == "Service"}
     pod = stateful["spec"]["template"]["spec"]
     [container] = pod["containers"]
-    members = []
-    for number in range(stateful["spec"]["replicas"]):
-        name = f"{stateful['metadata']['name']}-{number}"
-        arguments = [word.replace("$(POD)", name) for word in container["args"]]
-        config = Config.load([*entrypoint()[1:], *arguments], {})
-        members.append(config)
-        domain = f"//{name}.{stateful['spec']['serviceName']}:"
-        assert all(domain in url for url in (*config.advertise_client_urls, *config.initial_advertise_peer_urls))
-        assert config.data_dir == container["volumeMounts"][0]["mountPath"]
-    check_cluster(members, size=3)
+    names = [f"{stateful['metadata']['name']}-{number}" for number in range(stateful["spec"]["replicas"])]
+    hosts = [f"{name}.{stateful['spec']['serviceName']}" for name in names]
+    environment = {each["name"]: each.get("value", "") for each in container["env"]}
+    ports = {each["name"]: each["containerPort"] for each in container["ports"]}
+    for name, host in zip(names, hosts, strict=True):
+        arguments = [word.replace("$(POD)", name).replace("$(NAMESPACE)", "shop") for word in container["args"]]
+        config = Config.load([*entrypoint()[1:], *arguments], environment)
+        check_joining(config, hosts, environment, tmp_path)
+        assert config.initial_advertise_peer_urls == (f"https://{host}:2380",)
+        mounts = [each["mountPath"] for each in container["volumeMounts"]]
+        assert mounts == [config.data_dir, str(Path(config.token_file).parent)]
+        for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
+            assert config.listen_metrics_urls == (f"http://0.0.0.0:{ports[container[probe]['httpGet']['port']]}",)
     assert services[stateful["spec"]["serviceName"]]["publishNotReadyAddresses"]
     labels = stateful["spec"]["template"]["metadata"]["labels"]
     assert all(service["selector"] == labels for service in services.values())
@@ -107,7 +120,7 @@ def test_the_systemd_unit_runs_the_program_that_printed_it(tmp_path: Path) -> No
 
 
 def test_the_environment_files_of_the_page_found_one_cluster() -> None:
-    page = (ROOT / "docs/how-to/deploy-a-cluster.md").read_text()
+    page = (ROOT / "docs/how-to/run-a-cluster-by-hand.md").read_text()
     [environment] = re.findall(r"<<END\n(.*?)END", page, re.DOTALL)
     members = []
     for number in (1, 2, 3):

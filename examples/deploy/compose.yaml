@@ -1,21 +1,31 @@
 # Three members on one machine, to try a cluster with containers:
 #
+#     kvserver token create --new > examples/deploy/join.token
 #     docker compose -f examples/deploy/compose.yaml up --detach --build
 #     docker compose -f examples/deploy/compose.yaml exec node1 kvctl endpoint status --cluster -w table
 #
-# Programs on this machine reach it at 127.0.0.1:2379. For machines that matter see docs/how-to/deploy-a-cluster.md.
+# Programs on this machine reach it at https://127.0.0.1:2379, with a certificate:
+#
+#     docker compose -f examples/deploy/compose.yaml exec node1 kvserver cert client shop
+#     docker compose -f examples/deploy/compose.yaml cp node1:/data/shop .
+#
+# For machines that matter see docs/how-to/deploy-a-cluster.md.
 
 x-node: &node
   image: kvserver
   build:
     context: ../..
     dockerfile: examples/deploy/Containerfile
-  environment:
-    ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-    ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-    ETCD_INITIAL_CLUSTER: node1=http://node1:2380,node2=http://node2:2380,node3=http://node3:2380
-    ETCD_INITIAL_CLUSTER_TOKEN: compose
-    ETCD_AUTO_COMPACTION_RETENTION: 1h
+  command:
+    - --join=node1,node2,node3
+    - --token-file=/run/secrets/token
+    - --auto-compaction-retention=1h
+  secrets: [token]
+  environment: # what /data/admin.env has, for the health check and for "exec"
+    ETCDCTL_ENDPOINTS: https://127.0.0.1:2379
+    ETCDCTL_CACERT: /data/member/cluster/members-ca.crt
+    ETCDCTL_CERT: /data/member/cluster/admin.crt
+    ETCDCTL_KEY: /data/member/cluster/admin.key
   read_only: true
   restart: unless-stopped
   stop_grace_period: 30s
@@ -28,28 +38,20 @@ x-node: &node
 services:
   node1:
     <<: *node
-    command:
-      - --name=node1
-      - --initial-advertise-peer-urls=http://node1:2380
-      - --advertise-client-urls=http://node1:2379
     ports: ["127.0.0.1:2379:2379"]
     volumes: ["node1:/data"]
   node2:
     <<: *node
-    command:
-      - --name=node2
-      - --initial-advertise-peer-urls=http://node2:2380
-      - --advertise-client-urls=http://node2:2379
     ports: ["127.0.0.1:22379:2379"]
     volumes: ["node2:/data"]
   node3:
     <<: *node
-    command:
-      - --name=node3
-      - --initial-advertise-peer-urls=http://node3:2380
-      - --advertise-client-urls=http://node3:2379
     ports: ["127.0.0.1:32379:2379"]
     volumes: ["node3:/data"]
+
+secrets:
+  token:
+    file: join.token # has to be readable for the image's user, 10001
 
 volumes:
   node1:

@@ -1,5 +1,6 @@
 # Three members of kvserver on Kubernetes; docs/how-to/run-on-kubernetes.md explains it.
 #
+#     kvserver token create --new | kubectl create secret generic kvserver-token --from-file=join.token=/dev/stdin
 #     kubectl apply --filename examples/deploy/kubernetes.yaml
 
 # Where programs connect: the members that are ready.
@@ -65,6 +66,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
@@ -81,30 +83,39 @@ spec:
             - name: POD
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            # What /data/admin.env has, for "kubectl exec".
+            - {name: ETCDCTL_ENDPOINTS, value: "https://127.0.0.1:2379"}
+            - {name: ETCDCTL_CACERT, value: /data/member/cluster/members-ca.crt}
+            - {name: ETCDCTL_CERT, value: /data/member/cluster/admin.crt}
+            - {name: ETCDCTL_KEY, value: /data/member/cluster/admin.key}
           args:
+            # The founders. It stays as it is with any number of pods.
+            - --join=kvserver-0.kvserver-members,kvserver-1.kvserver-members,kvserver-2.kvserver-members
+            - --token-file=/token/join.token
             - --name=$(POD)
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --advertise-client-urls=http://$(POD).kvserver-members:2379
-            - --initial-advertise-peer-urls=http://$(POD).kvserver-members:2380
-            - --initial-cluster=kvserver-0=http://kvserver-0.kvserver-members:2380,kvserver-1=http://kvserver-1.kvserver-members:2380,kvserver-2=http://kvserver-2.kvserver-members:2380
-            - --initial-cluster-token=kvserver
+            - --initial-advertise-peer-urls=https://$(POD).kvserver-members:2380
+            - --tls-san=kvserver,kvserver.$(NAMESPACE),kvserver.$(NAMESPACE).svc
+            - --listen-metrics-urls=http://0.0.0.0:2381
             - --auto-compaction-retention=1h
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
           # Not ready: no requests. Not alive: restarted. Without a majority a restart helps nobody, and /livez does not ask
           # for one.
           startupProbe:
-            httpGet: {path: /livez, port: client}
+            httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 60
           readinessProbe:
-            httpGet: {path: /readyz, port: client}
+            httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe:
-            httpGet: {path: /livez, port: client}
+            httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -117,6 +128,10 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: token, mountPath: /token, readOnly: true}
+      volumes:
+        - name: token
+          secret: {secretName: kvserver-token}
   volumeClaimTemplates:
     - metadata:
         name: data

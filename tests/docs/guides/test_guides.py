@@ -34,10 +34,10 @@ def test_no_commands_are_left_out() -> None:
 
 
 def secure_cluster(reader: Reader) -> None:
-    reader.follow("deploy-a-cluster#with-systemd")
-    reader.follow("secure-a-cluster#make-the-certificates")
-    reader.follow("secure-a-cluster#start-the-members")
-    assert reader.follow("secure-a-cluster#use-it").count("is healthy") == 3
+    reader.follow("run-a-cluster-by-hand#with-systemd")
+    reader.follow("run-a-cluster-by-hand#make-the-certificates")
+    reader.follow("run-a-cluster-by-hand#start-the-members")
+    assert reader.follow("run-a-cluster-by-hand#use-it").count("is healthy") == 3
     reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
 
 
@@ -68,19 +68,19 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
 
     shown = "python3 -c " + shlex.quote("import ssl; print(ssl.get_server_certificate(('10.0.0.1', 2379)))")
     before = reader.desk.run(shown)
-    reader.follow("secure-a-cluster#renew-certificates")
+    reader.follow("run-a-cluster-by-hand#renew-certificates")
     assert reader.desk.run(shown) != before
 
     write = f"{as_client('shop')} kvctl put greeting spoiled"
     reader.desk.run(write)
-    reader.follow("secure-a-cluster#revoke-certificates")
+    reader.follow("run-a-cluster-by-hand#revoke-certificates")
     for name in reader.members:
         machine = reader.site[name]
         assert reader.desk.attempt(f"ETCDCTL_ENDPOINTS={machine.address}:2379 {write} --command-timeout=1s").returncode
         machine.until("journalctl -u kvserver | grep 'was revoked'")
     reader.desk.run(f"kvserver cert client certs shop; {write}")
 
-    reader.follow("back-up-and-restore#restore-it")
+    reader.follow("run-a-cluster-by-hand#restore-it")
     check_greeting(reader)
 
 
@@ -93,15 +93,63 @@ def test_ten_failures_lead_to_their_sections(reader: Reader) -> None:
 
 
 @long
-def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
+@pytest.mark.parametrize("by_name", [False, True])
+def test_the_three_commands_of_the_readme(reader: Reader, by_name: bool) -> None:
+    section = sections(DOCS.parent / "README.md")["README#run-it-on-three-machines"]
+    create, join, use = re.findall(r"(?m)^(.*?) +# ", section)
+    reader.desk.run(f"{create}; for n in 1 2 3; do scp join.token 10.0.0.$n:/root/; done")
+    if by_name:
+        hosts = "echo multi on > /etc/host.conf; for n in 1 2 3; do echo 10.0.0.$n all >> /etc/hosts; done"
+        reader.type(f"# on every member\n{hosts}")
+        join = re.sub(r"--join \S+", "--join all --cluster-size 3", join)
+    reader.type(f"# on every member\n{join} # keeps running")
+    reader.site["node2"].until(f"[ $({use} | grep -c 'https://10.0.0..:2379') = 3 ]")
+
+
+@long
+def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
+    node1 = reader.site["node1"]
     reader.follow("deploy-a-cluster#with-systemd")
-    reader.follow("deploy-a-cluster#start")
+    assert reader.follow("deploy-a-cluster#start").count("is healthy") == 3
+    exports = reader.follow("secure-a-cluster#make-the-certificates").partition("\n")[2]
+    write = f"({exports} kvctl put greeting hello --command-timeout=2s)"
+    node1.until(write)
+    reader.follow("secure-a-cluster#revoke-certificates")
+    node1.until(f"if {write}; then false; fi")
+    reader.follow("secure-a-cluster#change-the-token")
+    reader.follow("back-up-and-restore#save-the-authorities")
+    node1.run(blocks("back-up-and-restore#make-a-backup")[0])
+    for machine in (reader.site["node2"], reader.site["node3"]):
+        machine.run("mkdir authorities")
+        node1.run(f"scp backup.db {machine.address}:/root/; scp authorities/* {machine.address}:/root/authorities/")
+    node1.run("kvctl put greeting spoiled")
+    reader.follow("back-up-and-restore#restore-it")
+    assert node1.run("kvctl get greeting") == "greeting\nhello\n"
+
+
+@long
+def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
+    secure_cluster(reader)
+    reader.follow("run-a-cluster-by-hand#let-machines-join-by-a-token")
+    node2, node4 = reader.site["node2"], reader.site["node4"]
+    reader.site["node1"].run("scp join.token 10.0.0.2:/root/; scp join.token 10.0.0.4:/root/")
+    setup = blocks("deploy-a-cluster#with-systemd")[1]
+    node4.run(blocks(INSTALL)[1] + setup)
+    node2.until("ls /var/lib/kvserver/admin.env")
+    node2.run(setup.replace("useradd --system", "systemctl stop"))
+    check_greeting(reader, node2.address, node4.address)
+
+
+@long
+def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
+    reader.follow("run-a-cluster-by-hand#with-systemd")
+    reader.follow("run-a-cluster-by-hand#start")
     reader.desk.run("kvctl put greeting hello")
     reader.follow("back-up-and-restore#make-a-backup")
-    reader.follow("secure-a-cluster#make-the-certificates")
-    reader.follow("secure-a-cluster#move-a-running-cluster-to-tls")
+    reader.follow("run-a-cluster-by-hand#make-the-certificates")
+    reader.follow("run-a-cluster-by-hand#move-a-running-cluster-to-tls")
     assert reader.desk.attempt("kvctl get greeting --command-timeout=1s").returncode
-    reader.follow("secure-a-cluster#use-it")
+    reader.follow("run-a-cluster-by-hand#use-it")
     assert "http:" not in reader.desk.run("kvctl member list")
     reader.type("# on every member\necho 'NEW = True' >> /path/to/checkout/kvserver/version.py")
     reader.follow("upgrade-a-cluster#member-by-member")
@@ -121,9 +169,9 @@ def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
         reader.type("# on node4\n" + block.partition("\n")[2])
 
     on_node4(blocks(INSTALL)[1])
-    on_node4(blocks("deploy-a-cluster#with-systemd")[0])
+    on_node4(blocks("run-a-cluster-by-hand#with-systemd")[0])
     reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
-    on_node4(blocks("secure-a-cluster#make-the-certificates")[1])
+    on_node4(blocks("run-a-cluster-by-hand#make-the-certificates")[1])
     reader.follow("change-the-members#add-a-member-without-risk")
     on_node4(blocks("change-the-members#replace-a-member")[-1])
     reader.follow("change-the-members#promote-the-learner")
@@ -146,15 +194,15 @@ def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool)
     if forced:
         reader.follow("back-up-and-restore#force-a-member-to-serve-alone")
     reader.follow("back-up-and-restore#make-a-backup")
-    reader.follow("back-up-and-restore#restore-it")
+    reader.follow("run-a-cluster-by-hand#restore-it")
     check_greeting(reader)
 
 
 @long
 def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
     desk = reader.desk
-    reader.follow("deploy-a-cluster#with-systemd")
-    reader.follow("deploy-a-cluster#start")
+    reader.follow("run-a-cluster-by-hand#with-systemd")
+    reader.follow("run-a-cluster-by-hand#start")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
     reader.follow("move-to-an-etcd-cluster#take-everything-with-a-short-stop")
