@@ -72,7 +72,7 @@ def _check_arguments(invocation: Invocation) -> None:
     flags = invocation.flags
     if len(invocation.words) != 1:
         raise bad_args('undelete takes one prefix; "" stands for all keys')
-    chosen = [name for name in ("from", "rev", "change", "before") if name in flags.given]
+    chosen: list[str] = [name for name in ("from", "rev", "change", "before") if name in flags.given]
     for name in chosen:
         if name in ("rev", "change") and flags.number(name) < 1:
             raise bad_args(f"--{name} takes a revision, which is 1 or more")
