@@ -123,6 +123,8 @@ class _SteadyMirror(Mirror):
         self._selection = selection
         self._tell = on_change
         self._on_back = on_back
+        self._is_watched = False
+        self._knew_old_store = False
         self._shown: State = {}
         self._unshown: set[bytes] = set()
         self._lost: dict[str, list[bytes]] = {}
@@ -133,7 +135,9 @@ class _SteadyMirror(Mirror):
 
     def sees_backup(self) -> bool:
         """Return whether there is another store, which has a record that is shown, with its revisions and lease."""
-        return self.has_another_store and any(self._shown.get(key) == kv for key, kv in self.state.items())
+        if not self.has_another_store or not self._knew_old_store:
+            return False
+        return any(self._shown.get(key) == kv for key, kv in self.state.items())
 
     def show(self, *, is_backup: bool = False, keep_leased: bool = False) -> Changes:
         """Bring what is shown up to date; return the differences."""
@@ -186,8 +190,20 @@ class _SteadyMirror(Mirror):
     def _take(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision
         self.expects_another_store = False
+        # A listing whose watch never began may have been one of the new store already.
+        self._knew_old_store, self._is_watched = self._is_watched, False
         super()._take(state, revision, first=first)
         self._tell(self._selection)  # another store counts also where the listing is the same
+
+    def on_started(self, revision: int) -> None:
+        self._is_watched = True
+        super().on_started(revision)
+
+    def on_interrupted(self) -> None:
+        if self._rechecking is not None:  # its listing could come from another store before the watch has told of that
+            self._rechecking.cancel()
+            self._rechecking = None
+        super().on_interrupted()
 
     def on_resumed(self) -> None:
         self._on_back()

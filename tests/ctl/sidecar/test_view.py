@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Put, Session
+from recipes.client.storeidentity import StoreIdentity
 from recipes.ctl.sidecar import view as module
 from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
 from recipes.testing import EmbeddedNode, FaultProxy
@@ -46,7 +47,10 @@ async def test_after_an_outage_leased_keys_get_time_to_come_back(monkeypatch: py
 
 
 @pytest.mark.asyncio
-async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_listed_early", [False, True])
+async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
+    is_listed_early: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with AsyncExitStack() as stack:
@@ -64,7 +68,20 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(monkeyp
         await told.get()
 
         await wiped.put("services/web/2", "new")
+        is_listed = asyncio.Event()
+        is_another = StoreIdentity.is_another
+
+        async def after_listing(identity: StoreIdentity, keys: list[bytes]) -> bool:
+            await is_listed.wait()
+            return await is_another(identity, keys)
+
+        monkeypatch.setattr(StoreIdentity, "is_another", after_listing)
         proxy.redirect(nodes[1].endpoint)
+        mirror = view._mirrors[SERVICES]
+        if is_listed_early:  # then the second listing shares a record with the first, as that of a backup would
+            await mirror.resync()
+        is_listed.set()
+        await asyncio.to_thread(until, lambda: mirror.relists)
         assert await told.get() == {"services/web/1": None, "services/web/2": b"new"}
         await wiped.put("services/mail/2", "new")
         assert await told.get() == {"services/mail/1": None, "services/mail/2": b"new"}
