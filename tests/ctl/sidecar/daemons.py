@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 SECONDS = 60
 TEMPLATES = ROOT / "examples/templates"
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
+PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin", "/lib/systemd"])
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:

@@ -17,6 +17,7 @@ import pytest
 
 from recipes.sync import Client, Put
 from recipes.testing import EmbeddedNode
+from tests.ctl.sidecar import traffic
 from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, needs, until
 from tests.support.processes import free_port
 
@@ -115,3 +116,10 @@ def test_pgbouncer(site: tuple[Client, Daemons], template: str) -> None:
     lead(kv, second.getsockname()[1])
     until(lambda: "SIGHUP" in daemons.log())
     check_login_reaches(second, b"mail")
+
+
+@needs("nginx", "php")
+def test_nginx_loses_no_call_but_the_one_that_a_killed_instance_was_answering(tmp_path: Path) -> None:
+    counts = traffic.run(tmp_path, hurry=True)
+    assert counts["failed calls"] <= 1
+    assert counts["failed attempts at the stopped one"] == 0
