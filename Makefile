@@ -74,7 +74,10 @@ $(VENV)/.bench: $(VENV)/.dev
 bench-recipes: $(VENV)/.bench ## locks and queues beside etcd, redis-py and Dramatiq; takes 4 minutes
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
 
-bench: bench-recipes ## that, and the node beside genuine etcd on this machine; takes 30 minutes
+bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
+	$(BIN)/python -m tests.bench.names
+
+bench: bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 
@@ -91,4 +94,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-minimum test-robustness test-kubernetes test-guides lint docs pages bench-recipes bench sim proto proxies faces
+.PHONY: venv demo test test-minimum test-robustness test-kubernetes test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces

@@ -25,7 +25,9 @@ subtrees:
               - file: how-to/work-through-a-queue
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
+              - file: how-to/configure-nginx-and-haproxy
               - file: how-to/answer-dns-questions
+              - file: how-to/use-with-other-languages
       - file: kvctl
       - file: console
   - caption: Operations

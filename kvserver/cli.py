@@ -14,7 +14,6 @@ import logging
 import os
 import platform
 import signal
-import socket
 import sys
 import textwrap
 import time
@@ -28,6 +27,7 @@ from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.flags import LOG_STREAMS
 from kvserver.processes import on_stop_signals, run_server_loop
 from kvserver.runtime import platform_notices, spare_what_is_loaded
+from kvserver.supervisor import tell_ready
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -251,21 +251,6 @@ def _raise_descriptor_limit() -> None:
             log.debug("the limit of %d descriptors cannot be raised", soft)
 
 
-def _tell_supervisor() -> None:
-    """Tell systemd that the node serves, if a unit of ``Type=notify`` started it, as etcd's do."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if not address:
-        return
-    if address.startswith("@"):
-        address = "\0" + address[1:]
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.connect(address)
-            sock.send(b"READY=1")
-    except OSError as error:
-        log.warning("cannot tell the supervisor that the node serves", extra={"error": str(error)})
-
-
 async def serve(config: Config) -> signal.Signals | None:
     """Run a node until SIGINT or SIGTERM, or until it ends by itself.
 
@@ -296,7 +281,7 @@ async def serve(config: Config) -> signal.Signals | None:
         nonlocal console
         await server.start()
         spare_what_is_loaded()
-        _tell_supervisor()
+        tell_ready()
         if config.console:
             from kvserver.console import console_of
 

@@ -1,6 +1,6 @@
 """Every command of every guide is typed as printed, in a reader's order, and does what the page says.
 
-``make test`` takes the first two journeys, ``make test-guides`` all of them.
+``make test`` takes the journeys that are not marked ``long``, ``make test-guides`` all of them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.ctl.sidecar.daemons import needs
+from tests.docs.guides import other_programs
 from tests.docs.guides.conftest import INSTALL
 from tests.docs.guides.failures import FAILURES, as_client
 from tests.docs.guides.reader import DOCS, Reader, blocks, sections
@@ -90,6 +92,11 @@ def test_ten_failures_lead_to_their_sections(reader: Reader) -> None:
         failure(reader)
         reader.desk.until("kvctl endpoint health")
     check_greeting(reader)
+
+
+@needs(*other_programs.PROGRAMS)
+def test_nginx_haproxy_resolvers_and_php(reader: Reader) -> None:
+    other_programs.take_part(reader)
 
 
 @long
