@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -19,6 +20,9 @@ from recipes.ctl.tree import build
 
 EXIT_BY_SIGINT = 130
 EXIT_BY_SIGPIPE = 141
+
+YOUNG_OBJECTS = 50_000
+"""New objects between two garbage collections: more than the imports of a command make, of which none is garbage."""
 
 
 def main(
@@ -40,6 +44,8 @@ def main(
     Returns:
         The exit code.
     """
+    if argv is None:
+        gc.set_threshold(YOUNG_OBJECTS)
     arguments = list(sys.argv[1:] if argv is None else argv)
     own = system_streams() if stdin is None or stdout is None or stderr is None else (stdin, stdout, stderr)
     streams = (stdin or own[0], stdout or own[1], stderr or own[2])

@@ -1,0 +1,199 @@
+"""``env``: a program with settings as its environment, restarted when they change.
+
+Machines restart in turn, under the lock ``<key>@restart``, and each keeps the lock until its program has proved itself.
+One whose program fails with the new settings goes back to the old ones, so a bad change never takes all down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pydantic
+
+from recipes.client.backoff import Backoff
+from recipes.client.client import Client
+from recipes.config.hot import HotConfig
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
+from recipes.ctl.process.command import supervised
+from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.sidecar.checks import OutsideCheck
+from recipes.ctl.sidecar.serving import when_reachable
+from recipes.ctl.sidecar.variables import variables_from
+from recipes.errors import ClientError, ConfigInvalidError, SessionLostError
+from recipes.lock import Lock
+
+logger = logging.getLogger(__name__)
+
+Variables = pydantic.RootModel[dict[str, Any]]
+
+BURST_WAITS_MAX = 5
+"""Changes that go on and on are applied after so many times ``--wait``."""
+
+
+def run(invocation: Invocation) -> None:
+    """Run the program; without one, print the variables for a shell."""
+    names, program = split_program(invocation)
+    if len(names) != 1 or not names[0].rstrip("/"):
+        raise bad_args("env takes a key or prefix and, after --, a program: kvctl env app/prod --upcase -- ./server")
+
+    async def show(client: Client) -> None:
+        config = await _open(invocation, client)
+        await config.close()
+        for name, value in sorted(config.current.root.items()):
+            invocation.line(f"export {name}={shlex.quote(value)}")
+
+    async def serve(client: Client, programs: Supervisor) -> ProgramExit:
+        restarter = Restarter(invocation, client, programs, program)
+        config = await programs.unless_stopped(when_reachable(lambda: _open(invocation, client)))
+        try:
+            return await restarter.run(config)
+        finally:
+            await config.close()
+
+    if program:
+        supervised(invocation, serve).pass_on()
+    else:
+        connected(invocation, show)
+
+
+async def _open(invocation: Invocation, client: Client) -> HotConfig[Variables]:
+    """Return the open configuration: the document at the key if there is one, else the keys below it."""
+    flags, name = invocation.flags, invocation.words[0]
+    key, wait = name.rstrip("/"), seconds_of(invocation, "wait")
+    if flags.text("format") not in ("", "json", "yaml", "toml"):
+        raise bad_args(f"--format {flags.text('format')}: give json, yaml or toml")
+
+    class Environment(Variables):
+        @pydantic.field_validator("root")
+        @classmethod
+        def as_variables(cls, settings: dict[str, Any]) -> dict[str, str]:
+            if not settings:
+                raise ValueError("it has no fields")
+            return variables_from(settings, flags.text("name-prefix"), flags.on("upcase"))
+
+    tree = name != key or await client.get(key) is None
+    if tree and not len(await client.range(f"{key}/", prefix=True, keys_only=True, limit=1)):
+        raise ConfigInvalidError(
+            f"there are no settings at or below {key}: store some, or check --namespace", reason="it does not exist"
+        )
+    config: HotConfig[Variables] = HotConfig(
+        client,
+        key,
+        model=Environment,
+        format=None if tree else flags.text("format") or None,  # type: ignore[arg-type]
+        tree=tree,
+        labels=pairs_of(invocation, "label"),
+        debounce=wait,
+        debounce_max=max(1.0, wait * BURST_WAITS_MAX),
+        store_schema=False,
+        on_deleted="keep",
+    )
+    return await config.open()
+
+
+class Restarter:
+    """Keeps one program running with the newest settings that work."""
+
+    def __init__(self, invocation: Invocation, client: Client, programs: Supervisor, program: list[str]) -> None:
+        flags = invocation.flags
+        self._programs = programs
+        self._program = program
+        self._follows = not flags.on("once")
+        self._settle = seconds_of(invocation, "settle")
+        self._start_seconds = seconds_of(invocation, "start-timeout", zero=False)
+        self._kill_after = seconds_of(invocation, "kill-after")
+        self._check_text = flags.text("check")
+        self._check_seconds = seconds_of(invocation, "check-timeout", zero=False)
+        self._check({})  # a mistake in it is told now, not at the first restart
+        self._lock = Lock(client, f"{invocation.words[0].rstrip('/')}@restart", on_lost="event")
+        self._working: dict[str, str] = {}
+
+    async def run(self, config: HotConfig[Variables]) -> ProgramExit:
+        """Return how the program ended, by itself or by a signal."""
+        self._working = config.current.root
+        child = await self._start(self._working)
+        tried = config.current
+        while self._follows and not self._is_over(child):
+            async with self._turn(config, tried, child):
+                tried = config.current
+                if not self._is_over(child) and tried.root != self._working:
+                    child = await self._restart(child, tried.root, config.version)
+        return await child.wait()
+
+    def _is_over(self, child: Child) -> bool:
+        return child.gone.is_set() or self._programs.stopping.is_set()
+
+    @asynccontextmanager
+    async def _turn(self, config: HotConfig[Variables], tried: Variables, child: Child) -> AsyncIterator[None]:
+        """Enter when there are other settings and no other machine restarts, or when all is over."""
+
+        async def take() -> None:
+            await config.wait_for(lambda current: current != tried)
+            backoff = Backoff()
+            while self._lock.held is None:
+                try:
+                    await self._lock.acquire()
+                except (ClientError, SessionLostError) as error:
+                    logger.warning("the restart waits for its turn: %s; trying again", error)
+                    await backoff.pause()
+
+        try:
+            await first_of(take(), child.gone.wait(), self._programs.stopping.wait())
+            yield
+        finally:
+            if self._lock.held is not None:
+                await self._lock.release()
+
+    async def _restart(self, child: Child, variables: dict[str, str], version: int) -> Child:
+        """Return the program that runs instead."""
+        changed = sorted({name for name, _ in variables.items() ^ self._working.items()})
+        logger.warning("restarting %s for changed settings: %s", child.name, ", ".join(changed))
+        await child.close()
+        if self._programs.stopping.is_set():
+            return child
+        try:
+            child = await self._start(variables)
+            problem = await self._problem_of(child, variables)
+        except ProgramStartError as error:
+            problem = error.reason
+        if not problem or self._programs.stopping.is_set():
+            self._working = variables
+            return child
+        logger.warning("%s fails with version %d (%s); going back to the settings before", child.name, version, problem)
+        await child.close()
+        child = await self._start(self._working)
+        await self._problem_of(child, self._working)  # the next machine waits for this start too
+        return child
+
+    async def _start(self, variables: dict[str, str]) -> Child:
+        return await self._programs.start(self._program, environ=variables, kill_after=self._kill_after)
+
+    def _check(self, variables: dict[str, str]) -> OutsideCheck | None:
+        text = self._check_text
+        return OutsideCheck(text, "", self._check_seconds, self._programs, variables) if text else None
+
+    async def _problem_of(self, child: Child, variables: dict[str, str]) -> str:
+        """Wait until a program has proved itself; return what is wrong with it, empty if nothing is."""
+
+        async def prove() -> None:
+            check, backoff = self._check(variables), Backoff()
+            async with asyncio.timeout(self._start_seconds):
+                while check is not None and not await check.passes():
+                    await backoff.pause()
+            await asyncio.sleep(self._settle)
+
+        try:
+            await first_of(prove(), child.gone.wait(), self._programs.stopping.wait())
+        except TimeoutError:
+            return f"--check did not pass in {self._start_seconds:g} s"
+        code = (await child.wait()).code if child.gone.is_set() else 0
+        return f"exit code {code}" if code else ""

@@ -1,0 +1,82 @@
+"""``env``: settings as variables, and restarts in turn."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recipes import Cache, Client, ConfigStore
+from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
+
+pytestmark = pytest.mark.asyncio
+
+ENV = ("env", "app", "--wait=0", "--settle=0")
+SHOW = ("--", "sh", "-c", 'echo "$size"; test "$size" != fatal && exec cat')
+
+
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("app", {"app/db/max-size": "3", "app/debug": "true", "app/at": "22:30", "apple": "no"}),
+        ("app", {"app": '\ufeff{"db": {"max-size": 3}, "debug": true, "at": "22:30", "unset": null}'}),
+        ("app.YAML", {"app.YAML": "db:\r\n  max-size: 3\r\ndebug: true\r\nat: 22:30\r\n".encode("utf-16")}),
+    ],
+)
+async def test_keys_and_documents_give_the_same_variables(endpoint: str, kv: Client, name: str, keys: dict) -> None:
+    for key, value in keys.items():
+        await kv.put(key, value)
+    printed = "export X_AT=22:30\nexport X_DB_MAX_SIZE=3\nexport X_DEBUG=true\n"
+    assert await kvctl_here(endpoint, "env", name, "--upcase", "--name-prefix=X_") == (0, printed, "")
+
+
+@pytest.mark.parametrize(
+    ("keys", "said"),
+    [
+        ({}, "no settings at or below app"),
+        ({"app": "{}"}, "no fields"),
+        ({"app": "[1]"}, "should be an object"),
+        ({"app": '{"a": "\\u0000"}'}, "zero byte"),
+        ({"app/a": "x" * 140_000}, "128 KiB"),
+        ({"app/a-b": "1", "app/a/b": "2"}, "would both be a_b"),
+    ],
+)
+async def test_no_program_starts_with_unusable_settings(endpoint: str, kv: Client, keys: dict, said: str) -> None:
+    for key, value in keys.items():
+        await kv.put(key, value)
+    code, out, err = await kvctl_here(endpoint, *ENV, "--", "echo", "ran")
+    assert (code, out, said in err) == (125, "", True), err
+
+
+async def test_machines_restart_in_turn(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    await kv.put("app/size", "1")
+    words = (*ENV, f"--check=test -e {tmp_path}/well", *SHOW)
+    async with kvctl(endpoint, *words) as one, kvctl(endpoint, *words) as other, Cache(kv, "app@restart") as queue:
+        assert [await line_of(one), await line_of(other)] == ["1", "1"]
+        await kv.put("app/size", "2")
+        await queue.wait_for(lambda queue: len(queue) == 2, timeout=STEP_SECONDS)
+        holder = min(queue.values(), key=lambda item: item.create_revision).text
+        first, second = (one, other) if holder.endswith(f":{one.pid}") else (other, one)
+        assert await line_of(first) == "2"
+        second.stdin.write(b"not restarted\n")
+        assert await line_of(second) == "not restarted"
+        (tmp_path / "well").touch()
+        assert await line_of(second) == "2"
+        second.terminate()
+        assert await end_of(second) == (143, "", "restarting sh for changed settings: size\n")
+
+
+async def test_bad_or_deleted_settings_leave_the_last_good_ones(endpoint: str, kv: Client) -> None:
+    await kv.put("app", '{"size": 1}')
+    async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
+        assert await line_of(env) == "1"
+        await kv.put("app", "{")
+        await complaint(env, "the last good one stays")
+        await kv.delete("app")
+        await complaint(env, "was deleted")
+        await kv.put("app", '{"size": "fatal"}')
+        assert [await line_of(env), await line_of(env)] == ["fatal", "1"]
+        await ConfigStore(kv, "app").stage('{"size": 3}', labels={"zone": "a"})
+        assert await line_of(env) == "3"
+        env.stdin.close()
+        assert (await end_of(env))[0] == 0
