@@ -222,7 +222,7 @@ def test_lock_ends_when_its_session_does(server: Server, program: str) -> None:
 
 
 def test_a_lock_outlives_its_ttl_while_it_is_held(server: Server) -> None:
-    outcome = server.run("kvctl", "lock", "long", "--ttl=2", "--", "sleep", "3").end()
+    outcome = server.run("kvctl", "lock", "long", "--ttl=4", "--", "sleep", "5").end()
     assert (outcome.code, outcome.stderr) == (0, b"")
 
 
@@ -236,7 +236,7 @@ def test_stop_on_loss_ends_the_program(server: Server, how: str) -> None:
     assert (outcome.code, outcome.stderr) == (1, b"Error: the lock was lost, so sh was stopped\n")
 
 
-@pytest.mark.parametrize("words", [["kept", "--stop-on-loss"], ["short", "--ttl=1"], [""]])
+@pytest.mark.parametrize("words", [["kept", "--stop-on-loss"], ["short", "--ttl=1", "--keep-running"], [""]])
 def test_lock_runs_its_program_to_the_end(server: Server, words: list[str]) -> None:
     outcome = server.kvctl(["lock", *words, "--", "sh", "-c", 'echo "${ETCD_LOCK_KEY%/*}"'])
     assert (outcome.code, outcome.stdout.decode(), outcome.stderr) == (0, f"{words[0]}\n", b"")

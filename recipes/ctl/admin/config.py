@@ -15,6 +15,7 @@ from recipes.config.reports import ConfigRefusal
 from recipes.config.schema import schema_key
 from recipes.config.store import ConfigStore
 from recipes.ctl.core.application import connected, show
+from recipes.ctl.core.arguments import pairs_of
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import ClientError, ConfigInvalidError
@@ -94,12 +95,7 @@ def stage(invocation: Invocation) -> None:
     """Give a document to some."""
     document = _document(invocation)
     why, who = _reason(invocation)
-    labels: dict[str, str] = {}
-    for word in invocation.flags.texts("label"):
-        name, equals, label = word.partition("=")
-        if not name or not equals:
-            raise bad_args(f"--label={word}: give name=value")
-        labels[name] = label
+    labels = pairs_of(invocation, "label")
     try:
         percent = float(invocation.flags.text("percent"))
     except ValueError:

@@ -1,4 +1,4 @@
-"""Running the programs that ``lock`` and ``watch`` start, without letting the connection die meanwhile."""
+"""Programs run as etcdctl runs them, in kvctl's own process group: for ``watch`` and ``lock --keep-running``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Program:
     def __init__(self, arguments: list[str], environ: Mapping[str, str], stdout: BinaryIO, stderr: BinaryIO) -> None:
         self.terminated = False
         self._streams = (stdout, stderr)
-        out, err = _descriptor(stdout), _descriptor(stderr)
+        out, err = descriptor_of(stdout), descriptor_of(stderr)
         self._process = subprocess.Popen(
             arguments,
             env=environ,
@@ -66,7 +66,8 @@ class Program:
         return captured[0]
 
 
-def _descriptor(stream: BinaryIO) -> int | None:
+def descriptor_of(stream: BinaryIO) -> int | None:
+    """Return the file descriptor of a stream, None if it has none."""
     try:
         return stream.fileno()
     except (OSError, AttributeError):

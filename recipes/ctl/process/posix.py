@@ -8,11 +8,16 @@ from __future__ import annotations
 import _socket
 import os
 import select
-import signal
 import sys
 import time
 
 from recipes.ctl.process.messages import Message, encode, take_messages
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import signal
+else:
+    import _signal as signal  # the same without enumerations, which are a quarter of the watchdog's start
 
 READ_BYTES = 65536
 DESCRIPTOR_BYTES = 4

@@ -8,18 +8,12 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import BinaryIO
 
+from recipes.ctl.core.programs import descriptor_of
+
 READ_BYTES = 65536
 
 LATE_OUTPUT_SECONDS = 1.0
 """How long a pipe is waited for after the program's end: a daemon that it started may keep the pipe open."""
-
-
-def descriptor_of(stream: BinaryIO) -> int | None:
-    """Return the file descriptor of a stream, None if it has none."""
-    try:
-        return stream.fileno()
-    except (OSError, AttributeError):
-        return None
 
 
 def input_from(data: bytes, opened: ExitStack) -> int:

@@ -5,8 +5,8 @@ kvctl moves a program's deadline after each renewal. If that stops, for whatever
     last renewal ------------------ TERM ------ KILL --- the lease may end
     0                               0.7         0.9      1 x ttl
 
-A renewal is due at a third of the ttl and tried on another server at half, so a change of leader costs no program its
-life. When kvctl is gone, TERM is sent at once. Nothing here may block, or import what takes long to load.
+A renewal is due at a third of the ttl and tried on another server at half; TERM waits for that attempt too.
+When kvctl is gone, TERM is sent at once. Nothing here may block, or import what takes long to load.
 """
 
 from __future__ import annotations

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
 from recipes import Cache, Client, ConfigStore
 from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
+from tests.ctl.process.test_service import RUN, registered
 
 pytestmark = pytest.mark.asyncio
 
@@ -80,3 +82,19 @@ async def test_bad_or_deleted_settings_leave_the_last_good_ones(endpoint: str, k
         assert await line_of(env) == "3"
         env.stdin.close()
         assert (await end_of(env))[0] == 0
+
+
+async def test_an_inner_run_drains_before_its_program_is_told(endpoint: str, kv: Client) -> None:
+    await kv.put("app/size", "1")
+    inner = (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *RUN, "--drain=1h")
+    async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
+        assert await line_of(env) == "1"
+        await registered(kv, "up")
+        env.terminate()
+        await registered(kv, "draining")
+        env.stdin.write(b"still here\n")
+        assert await line_of(env) == "still here"
+
+
+async def test_en_still_abbreviates_endpoint(endpoint: str) -> None:
+    assert (await kvctl_here(endpoint, "en", "status"))[0] == 0
