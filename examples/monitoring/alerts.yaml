@@ -138,3 +138,92 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A certificate in --{{ $labels.flag }} of {{ $labels.instance }} has {{ $value }} days left."
+
+  - name: recipes   # from `kvctl metrics`
+    rules:
+      - alert: RecipesExporterDown
+        expr: up{job=~"recipes.*"} == 0 or recipes_up{job=~"recipes.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not tell how the recipes are doing."
+
+      - alert: RecipesQueueWaits
+        expr: recipes_queue_oldest_waiting_seconds{job=~"recipes.*"} > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An item of {{ $labels.prefix }}{{ $labels.name }} has waited for {{ $value | humanizeDuration }}."
+
+      - alert: RecipesQueueLong
+        expr: recipes_queue_items{job=~"recipes.*", state="waiting"} > 10000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} items wait in {{ $labels.prefix }}{{ $labels.name }}."
+
+      - alert: RecipesItemStuck
+        expr: recipes_queue_oldest_claim_seconds{job=~"recipes.*"} > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An item of {{ $labels.prefix }}{{ $labels.name }} has been in work for {{ $value | humanizeDuration }}."
+
+      - alert: RecipesItemsFailed
+        expr: recipes_queue_items{job=~"recipes.*", state="failed"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }}{{ $labels.name }} gave up {{ $value }} of its items."
+
+      - alert: RecipesGroupBehind
+        expr: recipes_group_lag_seconds{job=~"recipes.*"} > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.prefix }}{{ $labels.name }}."
+
+      - alert: RecipesMessagesFailed
+        expr: recipes_group_failed_messages{job=~"recipes.*"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} gave up {{ $value }} of the messages in {{ $labels.prefix }}{{ $labels.name }}."
+
+      - alert: RecipesServiceDown
+        expr: recipes_service_instances{job=~"recipes.*", state="up"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No instance of {{ $labels.prefix }}{{ $labels.name }} takes calls."
+
+      # An election looks like a lock, and leaders stay: let this pattern name your locks.
+      - alert: RecipesLockHeldLong
+        expr: recipes_lock_held_seconds{job=~"recipes.*", name=~"(.*/)?(locks|jobs)/.*"} > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} has been held for {{ $value | humanizeDuration }}."
+
+      - alert: RecipesRunFailed
+        expr: recipes_timetable_last_run_failed{job=~"recipes.*"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last run of {{ $labels.prefix }}{{ $labels.name }} failed."
+
+      - alert: RecipesRunOverdue
+        expr: >-
+          time() - recipes_timetable_last_run_timestamp_seconds{job=~"recipes.*"}
+          > 1.5 * recipes_timetable_longest_gap_seconds{job=~"recipes.*"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nobody has run {{ $labels.prefix }}{{ $labels.name }} for {{ $value | humanizeDuration }}."
+
+      - alert: RecipesConfigRefused
+        expr: recipes_config_refusals{job=~"recipes.*"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.name }} is refused by {{ $value }} of its instances."

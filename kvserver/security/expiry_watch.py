@@ -46,7 +46,7 @@ class ExpiryWatch:
 
     async def look(self) -> None:
         """Read what has changed, and warn of what ends soon."""
-        files = [file for side in self._sides for file in side.certificate_files()]
+        files = self._current_files()
         if files != self._files:
             self._expiries = await asyncio.to_thread(_expiries_of, files)
             self._files = files
@@ -66,8 +66,14 @@ class ExpiryWatch:
                     },
                 )
 
+    def _current_files(self) -> list[CertificateFile]:
+        return [file for side in self._sides for file in side.certificate_files()]
+
     def samples(self) -> Mapping[str, Value]:
         """Return the metric; a source for ``metrics.Metrics``."""
+        files = self._current_files()
+        if files != self._files:  # whoever has just renewed one wants to see that
+            self._expiries, self._files = _expiries_of(files), files
         now = self._now()
         return {DAYS_LEFT_METRIC: {(file.flag,): round(one.days_left(now), 4) for file, one in self._expiries.items()}}
 

@@ -35,23 +35,37 @@ def ending_soon(endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float) 
         tls: Context for HTTP/1.1 if the endpoint speaks TLS; the system's authorities count when None.
         timeout: Seconds that the server may be silent.
     """
+    return days_left(*read_metrics(endpoint, tls, timeout))
+
+
+def read_metrics(
+    endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, handshake_only: bool = False
+) -> tuple[bytes | None, str]:
+    """Return the certificate that a server shows, in DER form, and its metrics, as far as it tells. Blocks."""
     connection = (
         HTTPSConnection(endpoint.host, endpoint.port, timeout=timeout, context=tls or Tls().context())
         if endpoint.tls
         else HTTPConnection(endpoint.host, endpoint.port, timeout=timeout)
     )
-    found: list[tuple[str, float]] = []
+    shown, text = None, ""
     try:
         with closing(connection):
             connection.connect()
             sock = connection.sock
             shown = sock.getpeercert(binary_form=True) if isinstance(sock, ssl.SSLSocket) else None
-            if shown and (expiry := first_expiry(ssl.DER_cert_to_PEM_cert(shown).encode())):
-                found.append(("cert-file", expiry.days_left(time.time())))
-            connection.request("GET", "/metrics")
-            with connection.getresponse() as response:
-                text = response.read(METRICS_BYTES_MAX).decode("utf-8", "replace")
-            found += [(flag, float(days)) for flag, days in _SAMPLE.findall(text)]
+            if not handshake_only:
+                connection.request("GET", "/metrics")
+                with connection.getresponse() as response:
+                    text = response.read(METRICS_BYTES_MAX).decode("utf-8", "replace") if response.status == 200 else ""
     except (OSError, HTTPException) as error:  # a port or a proxy for gRPC alone
         logger.debug("%s does not tell of its certificates: %s", endpoint, error)
+    return shown, text
+
+
+def days_left(shown: bytes | None, metrics: str) -> dict[str, float]:
+    """Return what :func:`ending_soon` does, from what :func:`read_metrics` found."""
+    found = []
+    if shown and (expiry := first_expiry(ssl.DER_cert_to_PEM_cert(shown).encode())):
+        found.append(("cert-file", expiry.days_left(time.time())))
+    found += [(flag, float(days)) for flag, days in _SAMPLE.findall(metrics)]
     return {flag: days for flag, days in found if days < WARNING_DAYS}

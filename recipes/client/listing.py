@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -28,10 +28,27 @@ PART_SECONDS = 10.0
 """How long a server may take for the next part of a stream."""
 
 
+class _Found:
+    """What a listing has so far."""
+
+    def __init__(self, only_keys: Callable[[bytes], bool] | None) -> None:
+        self._is_wanted = only_keys
+        self.keys_only = only_keys is not None
+        self.kvs: dict[bytes, kv_pb2.KeyValue] = {}
+
+    def add(self, kvs: Iterable[kv_pb2.KeyValue]) -> None:
+        found, is_wanted = self.kvs, self._is_wanted
+        for kv in kvs:
+            if is_wanted is None or is_wanted(kv.key):
+                found[kv.key] = kv
+
+
 async def list_range(
-    rpc: Rpc, key: bytes, end: bytes, *, revision: int = 0
+    rpc: Rpc, key: bytes, end: bytes, *, revision: int = 0, only_keys: Callable[[bytes], bool] | None = None
 ) -> tuple[dict[bytes, kv_pb2.KeyValue], int]:
     """Return all keys of [key, end) and the revision as of which they were read: the newest, unless given.
+
+    With ``only_keys`` no values are read, and just the keys that it accepts are kept.
 
     Raises:
         CompactedError: the given revision is too old.
@@ -39,7 +56,7 @@ async def list_range(
     """
     wanted = revision
     while True:
-        found: dict[bytes, kv_pb2.KeyValue] = {}
+        found = _Found(only_keys)
         try:
             revision, last = await _page(rpc, found, key, end, wanted)
             while last is not None:
@@ -47,33 +64,30 @@ async def list_range(
                     last = await _stream(rpc, found, last, end, revision)
                 if last is not None:
                     _, last = await _page(rpc, found, last, end, revision)
-            return found, revision
+            return found.kvs, revision
         except CompactedError:
             if wanted:  # otherwise it came between two parts: begin again
                 raise
 
 
-def _add(found: dict[bytes, kv_pb2.KeyValue], kvs: Iterable[kv_pb2.KeyValue]) -> None:
-    for kv in kvs:
-        found[kv.key] = kv
-
-
-async def _page(
-    rpc: Rpc, found: dict[bytes, kv_pb2.KeyValue], key: bytes, end: bytes, revision: int
-) -> tuple[int, bytes | None]:
+async def _page(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) -> tuple[int, bytes | None]:
     """Read a page; return its revision, and where the next part begins, None when there is none."""
-    request = rpc_pb2.RangeRequest(key=key, range_end=end, limit=PAGE_KEYS, revision=revision)
+    request = rpc_pb2.RangeRequest(
+        key=key, range_end=end, limit=PAGE_KEYS, revision=revision, keys_only=found.keys_only
+    )
     response = await rpc.kv.range(request)
-    _add(found, response.kvs)
+    found.add(response.kvs)
     return revision or response.header.revision, response.kvs[-1].key + b"\0" if response.more else None
 
 
-async def _stream(rpc: Rpc, found: dict[bytes, kv_pb2.KeyValue], key: bytes, end: bytes, revision: int) -> bytes | None:
+async def _stream(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) -> bytes | None:
     """Read the rest as a stream; return where to go on if it broke, None when everything came."""
     try:
-        async for part in _parts(rpc, rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision)):
+        async for part in _parts(
+            rpc, rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision, keys_only=found.keys_only)
+        ):
             if part.kvs:
-                _add(found, part.kvs)
+                found.add(part.kvs)
                 key = part.kvs[-1].key + b"\0"
             if part.HasField("header"):
                 return None

@@ -1,119 +1,131 @@
-"""What applications keep in the store, in a line for each kind, and the namespaces in which they do."""
+"""What applications keep in the store, namespace by namespace, and what of it needs attention."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 
-from kvserver.errors import Code
-from recipes.client.client import Client
-from recipes.client.keys import to_text
-from recipes.client.txn import Get
 from recipes.console.concerns import Concern
-from recipes.console.wording import many, readable
-from recipes.errors import ClientError
-from recipes.inventory.names import names_below
-from recipes.inventory.partitions import partition_groups
-from recipes.inventory.services import services
-from recipes.inventory.timetables import timetables
-from recipes.inventory.tree import read_level
-from recipes.inventory.work_queues import work_queues
+from recipes.console.visit import Visit
+from recipes.console.wording import length, many
+from recipes.instance import Status
+from recipes.inventory import figures
+from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.layout import RecipeKind
+from recipes.inventory.survey import Survey
 
-ROOTS = ("services/", "queues/", "topics/", "work/", "fires.last/", "partitions/")
-"""Where recipes keep what a namespace is recognised by."""
+PAGES = {
+    RecipeKind.SERVICE: "/services",
+    RecipeKind.LOCK: "/locks",
+    RecipeKind.CONFIGURATION: "/configurations",
+    RecipeKind.QUEUE: "/queues",
+    RecipeKind.POOL: "/work",
+    RecipeKind.TOPIC: "/topics",
+    RecipeKind.TIMETABLE: "/timetables",
+    RecipeKind.PARTITIONS: "/partitions",
+}
+
+ANYWHERE = (RecipeKind.LOCK, RecipeKind.CONFIGURATION)
+"""Their keys do not tell where a namespace ends. They count for the longest one that is known otherwise."""
+
+GONE_SECONDS = 3600.0
+"""For how long a service is a concern after its last instance went: it may have been ended on purpose."""
 
 NAMESPACES_MAX = 30
-"""Folders that are looked into."""
+"""Namespaces that a page names."""
+
+REASON_CHARS_MAX = 200
 
 
-@dataclass(frozen=True, slots=True)
-class Kind:
-    """Something that applications keep.
+def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:
+    """Return what each namespace has that begins with ``below``: for each kind its page, and how much there is."""
+    found = [one for kind in PAGES for one in _below(catalog, kind, below) if not (one.is_empty or one.is_inner)]
+    known = {below, *(one.namespace for one in found if one.kind not in ANYWHERE)}
+    lengths = sorted({len(namespace) for namespace in known}, reverse=True)
+    counts: defaultdict[str, Counter[RecipeKind]] = defaultdict(Counter)
+    instances: Counter[str] = Counter()
+    for one in found:
+        namespace = one.namespace
+        if one.kind in ANYWHERE:
+            namespace = next(one.name[:end] for end in lengths if one.name[:end] in known)
+        elif one.kind is RecipeKind.SERVICE:
+            instances[namespace] += len(one.parts["instances"])
+        counts[namespace][one.kind] += 1
 
-    Attributes:
-        path: The page about it.
-        text: How much there is.
-        concerns: What of it needs attention.
-    """
+    def words(namespace: str, kind: RecipeKind) -> str:
+        text = kind.counted(counts[namespace][kind])
+        return f"{text}, {many(instances[namespace], 'instance')}" if kind is RecipeKind.SERVICE else text
 
-    path: str
-    text: str
-    concerns: tuple[Concern, ...] = ()
-
-
-async def summary(client: Client) -> list[Kind]:
-    """Return what there is, without what the client may not read."""
-    found = await asyncio.gather(*(_permitted(client, look) for look in _KINDS))
-    return [kind for kind in found if kind is not None]
-
-
-async def _permitted(client: Client, look: Callable[[Client], Awaitable[Kind | None]]) -> Kind | None:
-    try:
-        return await look(client)
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return None
+    return {name: [(PAGES[kind], words(name, kind)) for kind in counts[name]] for name in sorted(counts)}
 
 
-async def _services(client: Client) -> Kind | None:
-    found = await services(client)
-    if not found:
-        return None
-    gone = [one.name for one in found if not one.up]
-    text = f"{many(len(found), 'service')}, {many(sum(one.instances for one in found), 'instance')}"
-    advice = "Its instances are there, and none of them takes calls."
-    concerns = tuple(
-        Concern("warn", f"Service {readable(name)} is not up", advice, "/services", {"service": name}) for name in gone
-    )
-    return Kind("/services", text, concerns)
+async def elsewhere(visit: Visit, kind: RecipeKind) -> list[tuple[str, str]]:
+    """Return the other namespaces that have things of a kind, each with how many; for a page that has none."""
+    survey = await visit.visitor.survey.current()
+    counts = Counter() if survey.problem else survey.catalog.namespaces(kind)
+    return [(name, kind.counted(count)) for name, count in counts.items() if name != visit.namespace][:NAMESPACES_MAX]
 
 
-async def _queues(client: Client) -> Kind | None:
-    found = await work_queues(client)
-    if not found:
-        return None
-    advice = "See why, then put back or drop what failed."
-    concerns = tuple(
-        Concern("warn", f"{many(stats.dead, 'item')} failed in {readable(name)}", advice, "/queues", {"queue": name})
-        for name, stats in found
-        if stats.dead
-    )
-    own = [name for name, _ in found if "@" not in name]  # the others are inboxes of workers
-    return Kind("/queues", many(len(own), "queue"), concerns)
+def application_concerns(survey: Survey, below: str, now: float) -> list[Concern]:
+    """Return what needs attention in the namespaces that begin with ``below``."""
+    if not survey.tried.is_set():
+        return []
+    if survey.problem:
+        return [
+            Concern("warn", "How applications are doing is not known", f"Their keys cannot be read: {survey.problem}.")
+        ]
+    return [*_services(survey.catalog, below, now), *_configurations(survey, below), *_failures(survey.catalog, below)]
 
 
-async def _topics(client: Client) -> Kind | None:
-    found = await names_below(client, "topics/")
-    return Kind("/topics", many(len(found), "topic")) if found else None
+def _below(catalog: Catalog, kind: RecipeKind, below: str) -> list[Resource]:
+    return [one for one in catalog.all(kind) if (one.name if kind in ANYWHERE else one.namespace).startswith(below)]
 
 
-async def _work(client: Client) -> Kind | None:
-    found = await names_below(client, "work/")
-    return Kind("/work", many(len(found), "pool of workers", "pools of workers")) if found else None
+def _name(resource: Resource) -> str:
+    return f"{resource.name} of {resource.namespace}" if resource.namespace else resource.name
 
 
-async def _timetables(client: Client) -> Kind | None:
-    found = await timetables(client)
-    return Kind("/timetables", many(len(found), "job with a timetable", "jobs with a timetable")) if found else None
+def _about(resource: Resource, argument: str, what: str, advice: str) -> Concern:
+    return Concern("warn", what, advice, PAGES[resource.kind], {"in": resource.namespace, argument: resource.name})
 
 
-async def _partitions(client: Client) -> Kind | None:
-    found = [group for group in await partition_groups(client) if "@" not in group.name]  # those of topics show there
-    return Kind("/partitions", many(len(found), "partitioned group")) if found else None
+def _services(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for service in _below(catalog, RecipeKind.SERVICE, below):
+        counts = figures.instances_by_status(service)
+        if counts and not counts[Status.UP.value]:
+            states = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
+            advice = f"No instance takes calls ({states}). Mend what fails their check, or bring one back."
+            yield _about(service, "service", f"Service {_name(service)} is not up", advice)
+        elif not counts and (left := service.released_at + GONE_SECONDS - now) > 0:
+            advice = f"Start one. If it was ended on purpose, this goes in {length(left)}."
+            yield Concern("warn", f"Service {_name(service)} has no instance left", advice)
 
 
-_KINDS = (_services, _queues, _work, _topics, _timetables, _partitions)
+def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
+    for key, refused in sorted(survey.refused.items()):
+        if key.startswith(below):
+            reason = refused.refusals[0].reason[:REASON_CHARS_MAX].rstrip(".")
+            yield Concern(
+                "warn",
+                f"{many(len(refused.refusals), 'instance')} refused the configuration {key}",
+                f"{reason}. Publish a version that fits, or put an earlier one back.",
+                PAGES[RecipeKind.CONFIGURATION],
+                {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},
+            )
 
 
-async def namespaces(client: Client, *, counted: bool) -> list[str]:
-    """Return the folders at the top in which applications keep such things."""
-    level = await read_level(client, b"", limit=NAMESPACES_MAX, counted=counted)
-    folders = [to_text(one.key) for one in level.entries if one.is_folder and not to_text(one.key).startswith(ROOTS)]
-
-    async def is_one(folder: str) -> bool:
-        found = await client.txn(then=[Get(folder + root, prefix=True, limit=1, keys_only=True) for root in ROOTS])
-        return any(found.range(place).first for place in range(len(ROOTS)))
-
-    return [name for name, is_it in zip(folders, await asyncio.gather(*map(is_one, folders)), strict=True) if is_it]
+def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
+    for queue in _below(catalog, RecipeKind.QUEUE, below):
+        if dead := len(queue.parts["dead"]):
+            advice = "See why, then put back or drop what failed."
+            yield _about(queue, "queue", f"{many(dead, 'item')} failed in {_name(queue)}", advice)
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group, dead in sorted(figures.dead_by_group(topic).items()):
+            words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
+            advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
+            yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)
+    for job in _below(catalog, RecipeKind.TIMETABLE, below):
+        if figures.last_run_failed(job):
+            advice = "See which process ran it, and read its log. This goes with the next good run."
+            yield _about(job, "job", f"The last run of {_name(job)} failed", advice)

@@ -27,6 +27,9 @@ LAG_ENTRIES = 5_000
 
 SLOW_SECONDS = 0.5
 
+BACKUP_SECONDS = 86_400
+"""How long a cluster may be without a backup."""
+
 
 @dataclass(frozen=True, slots=True)
 class Concern:
@@ -59,6 +62,7 @@ def concerns(
         *_data(readings),
         *_pace(readings),
         *_certificates(readings),
+        *_backups(readings),
     ]
     return worst_first(found)
 
@@ -169,11 +173,35 @@ def _pace(readings: Sequence[Reading]) -> Iterator[Concern]:
             yield Concern("warn", f"{_name(reading)} takes {length(reading.answer_seconds)} to answer", advice)
 
 
+def _backups(readings: Sequence[Reading]) -> Iterator[Concern]:
+    """One member's backup is enough. Genuine etcd does not tell of backups."""
+    states = [reading.upkeep.backups for reading in readings if reading.upkeep.backups is not None]
+    age = min((state.age_seconds for state in states if state.age_seconds is not None), default=None)
+    is_due = any(state.uptime_seconds > BACKUP_SECONDS for state in states)
+    advice = "The members' logs say why: mostly the disk of --backup-dir is full, or not mounted."
+    if age is not None:
+        if age > BACKUP_SECONDS:
+            if not any(state.has_failed for state in states):
+                advice = "Give the members a --backup-interval of less than a day."
+            yield Concern("warn", f"The last good backup is {length(age)} old", advice)
+    elif any(state.is_scheduled for state in states):
+        if is_due or any(state.has_failed for state in states):
+            yield Concern("warn", "No backup has worked yet", advice)
+    elif states and len(states) == len(readings):
+        advice = "Start the members with --backup-dir, and they make backups by themselves."
+        if any(state.was_fetched for state in states):
+            yield Concern("info", "Backups are made from outside, and their age is not known", advice)
+        elif is_due:
+            yield Concern("warn", "The cluster has had no backup for more than a day", advice)
+        else:
+            yield Concern("info", "No backups are made", advice)
+
+
 def _certificates(readings: Sequence[Reading]) -> Iterator[Concern]:
     for reading in readings:
-        if reading.certificates:
-            days = min(reading.certificates.values())
-            flags = " and ".join(f"--{flag}" for flag in reading.certificates)
+        if reading.upkeep.certificates:
+            days = min(reading.upkeep.certificates.values())
+            flags = " and ".join(f"--{flag}" for flag in reading.upkeep.certificates)
             yield Concern(
                 "bad" if days < URGENT_DAYS else "warn",
                 f"A certificate of {_name(reading)} {in_words(days)}",

@@ -11,14 +11,14 @@ import logging
 import re
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import orjson
 from tornado.httpclient import AsyncHTTPClient, HTTPError
+from tornado.simple_httpclient import HTTPTimeoutError
 
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
-from recipes.client.certificates import ending_soon
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.cluster import Member
@@ -27,6 +27,7 @@ from recipes.client.maintenance import MemberStatus
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.timeline import Timeline
+from recipes.console.upkeep import Upkeep, read_upkeep
 from recipes.errors import ClientError, DeadlineExceededError, RecipeError, UnavailableError
 
 logger = logging.getLogger(__name__)
@@ -38,8 +39,8 @@ ANSWER_SECONDS_MAX = 1.5
 MEMBERS_SECONDS = 10.0
 """How often the list of members is read; at every look if the cluster changes it by itself."""
 
-CERTIFICATES_SECONDS = 60.0
-"""How often a member is asked about its certificates."""
+UPKEEP_SECONDS = 1.5
+"""For how long it counts what a member said about its certificates and backups."""
 
 SMALL_BYTES = 4_000_000
 """Some 25,000 keys, which genuine etcd counts in 10 ms."""
@@ -78,7 +79,7 @@ class Reading:
         problem: Why there is no answer.
         url: Where it was asked.
         kvserver: The release of kvserver that it runs, "" for genuine etcd and where it does not say.
-        certificates: Days left of its certificates that end soon, by the flags that name them.
+        upkeep: Its certificates and backups, in what :meth:`Monitor.with_upkeep` returns.
     """
 
     member: Member
@@ -87,7 +88,7 @@ class Reading:
     problem: str
     url: str
     kvserver: str = ""
-    certificates: Mapping[str, float] = field(default_factory=dict)
+    upkeep: Upkeep = field(default_factory=Upkeep)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +127,7 @@ class Monitor:
         self._listed_at = -MEMBERS_SECONDS
         self._urls: dict[int, str] = {}
         self._releases: dict[tuple[str, str], str] = {}
-        self._endings: dict[str, tuple[float, Mapping[str, float]]] = {}
+        self._upkeep: dict[str, tuple[float, Upkeep]] = {}
         self._task: asyncio.Task[None] | None = None
         self.readings: Sequence[Reading] = ()
         self.healing = ReportResponse()
@@ -202,6 +203,10 @@ class Monitor:
         """Look at once, after a change of the members."""
         self._listed_at = -MEMBERS_SECONDS
         await self._look()
+
+    async def with_upkeep(self) -> list[Reading]:
+        """Return the readings with certificates and backups, for which members are asked only while somebody looks."""
+        return await asyncio.gather(*map(self._with_upkeep, self.readings))
 
     def name_of(self, member_id: int) -> str:
         """Return a member's name, or its id as tools show it."""
@@ -287,29 +292,33 @@ class Monitor:
                     member = replace(member, id=status.member_id)
                 self._urls[member.id] = url
                 release = await self._release(url, status.version)
-                return Reading(member, status, seconds, "", url, release, await self._certificates(url))
+                return Reading(member, status, seconds, "", url, release)
         self._urls.pop(member.id, None)
         return Reading(member, None, 0.0, problem or "no answer", places[0] if places else "")
 
-    async def _certificates(self, url: str) -> Mapping[str, float]:
-        """Return the days left of the certificates at an address that end soon."""
+    async def _with_upkeep(self, reading: Reading) -> Reading:
         tls = self._connection.http_tls
         if tls is None and self._connection.tls is not None:
-            return {}  # each gRPC connection changes that context, so no thread may use it
-        if url not in self._endings or now() - self._endings[url][0] >= CERTIFICATES_SECONDS:
-            (endpoint,) = parse_endpoints(url)
+            return reading  # each gRPC connection changes that context, so no thread may use it
+        until, known = self._upkeep.get(reading.url, (0.0, Upkeep()))
+        if reading.status is not None and now() >= until:
+            (endpoint,) = parse_endpoints(reading.url)
             endpoint = replace(endpoint, tls=endpoint.tls or tls is not None)
-            self._endings[url] = now(), await asyncio.to_thread(ending_soon, endpoint, tls, ANSWER_SECONDS_MAX)
-        return self._endings[url][1]
+            known = await asyncio.to_thread(
+                read_upkeep, endpoint, tls, ANSWER_SECONDS_MAX, is_kvserver=bool(reading.kvserver), known=known
+            )
+            self._upkeep[reading.url] = now() + UPKEEP_SECONDS, known
+        return replace(reading, upkeep=known)
 
     async def _release(self, url: str, version: str) -> str:
         """Return the release of kvserver at an address; asked once for each version of etcd that it shows."""
         known = self._releases.get((url, version))
-        if known is None:
-            known = self._releases[url, version] = await self._ask_release(url)
-        return known
+        if known is None and (known := await self._ask_release(url)) is not None:
+            self._releases[url, version] = known
+        return known or ""
 
-    async def _ask_release(self, url: str) -> str:
+    async def _ask_release(self, url: str) -> str | None:
+        """Return the release, "" for none, and None if the answer took too long this time."""
         (endpoint,) = parse_endpoints(url)
         tls = self._connection.http_tls or self._connection.tls or (Tls().context() if endpoint.tls else None)
         address = f"{'https' if tls is not None else 'http'}://{endpoint}/version"
@@ -318,4 +327,4 @@ class Monitor:
             return str(orjson.loads(answer.body).get("kvserver", ""))
         except (OSError, ValueError, HTTPError, AttributeError) as error:
             logger.debug("%s does not tell its version over HTTP: %s", url, error)
-            return ""
+            return None if isinstance(error, HTTPTimeoutError) else ""

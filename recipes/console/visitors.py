@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar, cast
+from collections.abc import Sequence
 
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
@@ -18,9 +17,8 @@ from recipes.client.keys import to_text
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
 from recipes.console.options import Options
+from recipes.console.surveying import SurveyOnDemand
 from recipes.inventory.locks import LeasedQueues
-
-T = TypeVar("T")
 
 IDLE_SECONDS_MAX = 12 * 3600.0
 """After so long without a request a visitor has to sign in again."""
@@ -36,6 +34,7 @@ class Visitor:
         user: Their name in the cluster, "" for those who did not sign in.
         client: Their client.
         monitor: The members, as far as they may see them.
+        survey: What applications keep, as far as they may see it.
         refusal: Why they may change nothing, "" when they may.
     """
 
@@ -43,17 +42,10 @@ class Visitor:
         self.user = user
         self.client: Client = connection.client()
         self.monitor = Monitor(connection)
+        self.survey = SurveyOnDemand(self.client, user)
         self.refusal = refusal
         self.seen_at = now()
         self._queues: dict[str, LeasedQueues] = {}
-        self._seen: dict[str, tuple[float, object]] = {}
-
-    async def remembered(self, name: str, seconds: float, read: Callable[[], Awaitable[T]]) -> T:
-        """Return what ``read()`` returns, or returned less than so many seconds ago."""
-        known = self._seen.get(name)
-        if known is None or now() - known[0] > seconds:
-            known = self._seen[name] = (now(), await read())
-        return cast("T", known[1])
 
     def leased_queues(self, client: Client) -> LeasedQueues:
         """Return what is known of locks in a client's namespace."""
@@ -69,7 +61,7 @@ class Visitor:
 
     async def close(self) -> None:
         """Hang up."""
-        await asyncio.gather(*(queues.close() for queues in self._queues.values()))
+        await asyncio.gather(self.survey.close(), *(queues.close() for queues in self._queues.values()))
         await asyncio.gather(self.client.close(), self.monitor.close())
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 
 from recipes.client.client import Client
+from recipes.client.txn import Get
 from recipes.inventory.names import names_below
 from recipes.queue import Queue, QueueStats
 
@@ -22,11 +24,49 @@ class Claim:
         item: The item's id.
         worker: Who.
         lease_id: What keeps the claim.
+        revision: When it was made.
     """
 
     item: str
     worker: str
     lease_id: int
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueCounts:
+    """How many items are where. Unlike in :class:`~recipes.queue.QueueStats`, each counts once.
+
+    Attributes:
+        waiting: Due, and nobody has them.
+        later: Not due yet.
+        in_work: Somebody has them.
+        failed: Given up.
+        idle_consumers: Consumers that wait for an item.
+    """
+
+    waiting: int
+    later: int
+    in_work: int
+    failed: int
+    idle_consumers: int
+
+    @classmethod
+    def of(cls, unfinished: int, later: int, claimed: int, dead: int, idle_consumers: int) -> QueueCounts:
+        """Return the counts from those of keys. What is claimed is due, whatever this machine's clock says."""
+        free = max(0, unfinished - claimed)
+        return cls(max(0, free - later), min(free, later), claimed, dead, idle_consumers)
+
+
+async def read_counts(client: Client, queue: str) -> QueueCounts:
+    """Return how many items of a queue are where."""
+    base = f"{ROOT}{queue}/"
+    parts = ("ready/", "delayed/", "claims/", "dead/", "waiting/")
+    reads = [Get(base + part, prefix=True, count_only=True) for part in parts]
+    reads.append(Get(f"{base}delayed/{int(time.time() * 1000) + 1:014d}", range_end=f"{base}delayed0", count_only=True))
+    result = await client.txn(then=reads)
+    ready, delayed, claimed, dead, idle, later = (result.range(place).count for place in range(len(reads)))
+    return QueueCounts.of(ready + delayed, later, claimed, dead, idle)
 
 
 async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
@@ -35,6 +75,9 @@ async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
 
 
 async def claims(client: Client, queue: str) -> list[Claim]:
-    """Return who works on which item, 100 at most."""
-    found = await client.range(f"{ROOT}{queue}/claims/", prefix=True, limit=CLAIMS_MAX)
-    return [Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id) for item in found]
+    """Return who works on which item: the 100 oldest claims."""
+    found = await client.range(f"{ROOT}{queue}/claims/", prefix=True, sort_by="create", limit=CLAIMS_MAX)
+    return [
+        Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
+        for item in found
+    ]

@@ -178,3 +178,168 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver, instance: a, flag: cert-file}
             exp_annotations: {summary: A certificate in --cert-file of a has 6 days left.}
+
+  # Of the recipes: all is well for ten minutes, then not for twenty, then well again.
+  - name: RecipesExporterDown comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_up{job="recipes", instance="a"}', values: "1x9 0x19 1x10"}
+      - {series: 'up{job="recipes", instance="b"}', values: "1x9 0x19 1x10"}
+    alert_rule_test:
+      - {alertname: RecipesExporterDown, eval_time: 10m}
+      - alertname: RecipesExporterDown
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, instance: "a"}
+            exp_annotations: {summary: "a does not tell how the recipes are doing."}
+          - exp_labels: {severity: warning, job: recipes, instance: "b"}
+            exp_annotations: {summary: "b does not tell how the recipes are doing."}
+      - {alertname: RecipesExporterDown, eval_time: 31m}
+
+  - name: RecipesQueueWaits comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_oldest_waiting_seconds{job="recipes", prefix="shop/", name="mail"}', values: "800x9 1200x19 800x10"}
+    alert_rule_test:
+      - {alertname: RecipesQueueWaits, eval_time: 10m}
+      - alertname: RecipesQueueWaits
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail"}
+            exp_annotations: {summary: "An item of shop/mail has waited for 20m 0s."}
+      - {alertname: RecipesQueueWaits, eval_time: 31m}
+
+  - name: RecipesQueueLong comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_items{job="recipes", prefix="shop/", name="mail", state="waiting"}', values: "9000x9 20000x19 9000x10"}
+      - {series: 'recipes_queue_items{job="recipes", prefix="shop/", name="mail", state="later"}', values: "50000x40"}
+    alert_rule_test:
+      - {alertname: RecipesQueueLong, eval_time: 10m}
+      - alertname: RecipesQueueLong
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail", state: "waiting"}
+            exp_annotations: {summary: "20000 items wait in shop/mail."}
+      - {alertname: RecipesQueueLong, eval_time: 31m}
+
+  - name: RecipesItemStuck comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_oldest_claim_seconds{job="recipes", prefix="shop/", name="mail"}', values: "3000x9 7200x19 3000x10"}
+    alert_rule_test:
+      - {alertname: RecipesItemStuck, eval_time: 10m}
+      - alertname: RecipesItemStuck
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail"}
+            exp_annotations: {summary: "An item of shop/mail has been in work for 2h 0m 0s."}
+      - {alertname: RecipesItemStuck, eval_time: 31m}
+
+  - name: RecipesItemsFailed comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_items{job="recipes", prefix="shop/", name="mail", state="failed"}', values: "0x9 2x19 0x10"}
+      - {series: 'recipes_queue_items{job="recipes", prefix="shop/", name="mail", state="waiting"}', values: "5x40"}
+    alert_rule_test:
+      - {alertname: RecipesItemsFailed, eval_time: 10m}
+      - alertname: RecipesItemsFailed
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail", state: "failed"}
+            exp_annotations: {summary: "shop/mail gave up 2 of its items."}
+      - {alertname: RecipesItemsFailed, eval_time: 31m}
+
+  - name: RecipesGroupBehind comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_lag_seconds{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "800x9 1200x19 800x10"}
+    alert_rule_test:
+      - {alertname: RecipesGroupBehind, eval_time: 10m}
+      - alertname: RecipesGroupBehind
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "billing is 20m 0s behind in shop/orders."}
+      - {alertname: RecipesGroupBehind, eval_time: 31m}
+
+  - name: RecipesMessagesFailed comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_failed_messages{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "0x9 2x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesMessagesFailed, eval_time: 10m}
+      - alertname: RecipesMessagesFailed
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "billing gave up 2 of the messages in shop/orders."}
+      - {alertname: RecipesMessagesFailed, eval_time: 31m}
+
+  - name: RecipesServiceDown comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_service_instances{job="recipes", prefix="shop/", name="mail", state="up"}', values: "1x9 0x19 1x10"}
+      - {series: 'recipes_service_instances{job="recipes", prefix="shop/", name="mail", state="down"}', values: "0x40"}
+    alert_rule_test:
+      - {alertname: RecipesServiceDown, eval_time: 10m}
+      - alertname: RecipesServiceDown
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: recipes, prefix: "shop/", name: "mail", state: "up"}
+            exp_annotations: {summary: "No instance of shop/mail takes calls."}
+      - {alertname: RecipesServiceDown, eval_time: 31m}
+
+  - name: RecipesLockHeldLong comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_lock_held_seconds{job="recipes", name="shop/jobs/nightly"}', values: "3000x9 7200x19 3000x10"}
+      - {series: 'recipes_lock_held_seconds{job="recipes", name="shop/scheduler"}', values: "90000x40"}
+    alert_rule_test:
+      - {alertname: RecipesLockHeldLong, eval_time: 10m}
+      - alertname: RecipesLockHeldLong
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, name: "shop/jobs/nightly"}
+            exp_annotations: {summary: "shop/jobs/nightly has been held for 2h 0m 0s."}
+      - {alertname: RecipesLockHeldLong, eval_time: 31m}
+
+  - name: RecipesRunFailed comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_timetable_last_run_failed{job="recipes", name="report"}', values: "0x9 1x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesRunFailed, eval_time: 10m}
+      - alertname: RecipesRunFailed
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, name: "report"}
+            exp_annotations: {summary: "The last run of report failed."}
+      - {alertname: RecipesRunFailed, eval_time: 31m}
+
+  - name: RecipesRunOverdue comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_timetable_last_run_timestamp_seconds{job="recipes", name="report"}', values: "0x29 1800x10"}
+      - {series: 'recipes_timetable_longest_gap_seconds{job="recipes", name="report"}', values: "600x40"}
+    alert_rule_test:
+      - {alertname: RecipesRunOverdue, eval_time: 10m}
+      - alertname: RecipesRunOverdue
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, name: "report"}
+            exp_annotations: {summary: "Nobody has run report for 28m 0s."}
+      - {alertname: RecipesRunOverdue, eval_time: 31m}
+
+  - name: RecipesConfigRefused comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_config_refusals{job="recipes", name="config/app"}', values: "0x9 3x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesConfigRefused, eval_time: 10m}
+      - alertname: RecipesConfigRefused
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, name: "config/app"}
+            exp_annotations: {summary: "config/app is refused by 3 of its instances."}
+      - {alertname: RecipesConfigRefused, eval_time: 31m}

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from recipes.inventory.metrics import GAUGES
 from tests.support.certificates import TestAuthority
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import etcdctl
@@ -69,17 +70,18 @@ def test_the_alerts_of_etcds_mixin_have_what_they_read(labels: dict[str, set[str
 
 
 def alerts() -> list[dict[str, str]]:
-    (group,) = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
-    return group["rules"]
+    groups = yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"]]
 
 
 def queries() -> list[str]:
     """Return what our alerts and panels ask Prometheus."""
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
-    return [alert["expr"] for alert in alerts()] + [one["expr"] for panel in panels for one in panel["targets"]]
+    return [alert["expr"] for alert in alerts()] + [one["expr"] for panel in panels for one in panel.get("targets", ())]
 
 
 def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -> None:
+    labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
     known = {*labels, "up", "kvserver_cluster_waiting"}  # with a join token only; see tests/cluster/test_healing.py
     for query in queries():
         # Names are what stands before braces; within them, and after by, on and without, there are labels.
@@ -93,7 +95,7 @@ def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -
 
 def test_the_documentation_explains_every_alert() -> None:
     page = (ROOT / "docs/how-to/monitor-a-cluster.md").read_text()
-    named = set(re.findall(r"`(Kvserver\w+)`", page))
+    named = set(re.findall(r"`((?:Kvserver|Recipes)\w+)`", page))
     assert named == {alert["alert"] for alert in alerts()}
     assert f"{len(alerts())} alerts" in page
 

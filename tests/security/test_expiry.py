@@ -92,6 +92,7 @@ async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
         monitor = Monitor(Connection((url,)))
         try:
             await monitor.start()
+            readings = await monitor.with_upkeep()
         finally:
             await monitor.close()
     assert (code, len(out.splitlines()), "certificate" in out) == (0, 1, False)
@@ -99,7 +100,7 @@ async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
         f"Warning: a certificate in --peer-cert-file of {url} expires in 5 days",
         f"Warning: a certificate in --cert={job.cert} expires in 20 days",
     ]
-    worst = concerns(monitor.readings, [])[0]
+    worst = concerns(readings, [])[0]
     assert (worst.level, worst.what) == ("bad", "A certificate of default expires in 5 days")
     assert "--peer-cert-file" in worst.advice
 

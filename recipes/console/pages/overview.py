@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
-import logging
+import time
 
 from recipes.console import charts
-from recipes.console.applications import Kind, namespaces, summary
+from recipes.console.applications import NAMESPACES_MAX, application_concerns, summary
 from recipes.console.concerns import concerns, worst_first
 from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX
 from recipes.console.visit import Page, Visit
-from recipes.errors import ClientError
 
-logger = logging.getLogger(__name__)
+EVERY_SECONDS = 0.75
+"""How soon the page is rendered again. What it shows is in memory."""
 
-APPLICATIONS_SECONDS = 5.0
-"""How often it is read what applications keep."""
+CONCERNS_MAX = 50
+"""Concerns that are shown, the worst first."""
 
 
 async def show(visit: Visit) -> Page:
-    """Show the members, and the last ten minutes."""
+    """Show what needs attention, what applications keep, the members, and the last ten minutes."""
     monitor = visit.monitor
     monitor.check()
-    kinds, others = await _applications(visit) if monitor.leader is not None else ([], [])
-    about_members = concerns(monitor.readings, monitor.alarms, monitor.healing)
-    found = worst_first((*about_members, *(concern for kind in kinds for concern in kind.concerns)))
+    found = concerns(await monitor.with_upkeep(), monitor.alarms, monitor.healing)
+    kept, is_looking = {}, False
+    if monitor.leader is not None:
+        survey = await visit.visitor.survey.current()
+        found = worst_first((*found, *application_concerns(survey, visit.namespace, time.time())))
+        kept = {} if survey.problem else summary(survey.catalog, visit.namespace)
+        is_looking = not survey.tried.is_set()
     samples = list(monitor.samples)
     seconds = INTERVAL_SECONDS * SAMPLES_MAX
     changes = charts.rates([(sample.at, sample.revision) for sample in samples])
@@ -33,8 +37,10 @@ async def show(visit: Visit) -> Page:
     fullest = max(statuses, key=lambda status: status.db_size_bytes, default=None)
     values = {
         "concerns": found,
-        "kinds": kinds,
-        "namespaces": others,
+        "concerns_max": CONCERNS_MAX,
+        "kept": list(kept.items()),
+        "kept_max": NAMESPACES_MAX,
+        "is_looking": is_looking,
         "monitor": monitor,
         "leader": monitor.leader,
         "latest": samples[-1] if samples and statuses else None,
@@ -45,18 +51,4 @@ async def show(visit: Visit) -> Page:
         "answers": charts.line(answers, seconds, least=0.005),
         "sizes": charts.line(sizes, seconds),
     }
-    return Page("overview.html", "Overview", values, every=INTERVAL_SECONDS)
-
-
-async def _applications(visit: Visit) -> tuple[list[Kind], list[str]]:
-    """Return what applications keep, and the namespaces in which others do; read again now and then."""
-
-    async def read() -> tuple[list[Kind], list[str]]:
-        try:
-            kinds = await summary(visit.recipes)
-            return kinds, await namespaces(visit.kv, counted=visit.monitor.counts_quickly)
-        except ClientError as error:  # the members' state matters more, and shows why
-            logger.info("what applications keep cannot be read: %s", error)
-            return [], []
-
-    return await visit.visitor.remembered(f"applications {visit.namespace}", APPLICATIONS_SECONDS, read)
+    return Page("overview.html", "Overview", values, every=EVERY_SECONDS)

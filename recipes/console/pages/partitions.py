@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from recipes.console.applications import elsewhere
 from recipes.console.visit import Page, Visit
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.partitions import ROOT, partition_groups, read_group
 
 
@@ -11,7 +13,8 @@ async def show(visit: Visit) -> Page:
     name = visit.query.text("group")
     if not name:
         groups = await partition_groups(visit.recipes)
-        return Page("partitions.html", "Partitions", {"groups": groups}, (visit.below(ROOT),))
+        others = [] if groups else await elsewhere(visit, RecipeKind.PARTITIONS)
+        return Page("partitions.html", "Partitions", {"groups": groups, "elsewhere": others}, (visit.below(ROOT),))
     group = await read_group(visit.recipes, name)
     rows = []
     for member in sorted({*group.members, *group.assignment.members, *group.owners.values()}):

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from recipes.console.applications import elsewhere
 from recipes.console.visit import Page, Visit
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.pools import pools, read_pool
+from recipes.inventory.work_queues import ROOT, read_counts
 
 
 async def show(visit: Visit) -> Page:
     """Show all pools, or one with its workers and jobs."""
-    name = visit.query.text("pool")
+    name, client = visit.query.text("pool"), visit.recipes
     if not name:
         follows = (visit.below("work/"), visit.below("work.results/"))
-        return Page("pools.html", "Work", {"pools": await pools(visit.recipes)}, follows, every=5.0)
-    pool = await read_pool(visit.recipes, name)
-    by_worker = {worker: [job for job in pool.jobs if job.worker == worker] for worker in pool.workers}
-    return Page("pool.html", name, {"pool": pool, "by_worker": by_worker}, (visit.below(f"work/{name}/"),), every=5.0)
+        listed = [(pool, await read_counts(client, pool.name)) for pool in await pools(client)]
+        others = [] if listed else await elsewhere(visit, RecipeKind.POOL)
+        return Page("pools.html", "Work", {"pools": listed, "elsewhere": others}, follows, every=5.0)
+    pool = await read_pool(client, name)
+    details = {
+        "pool": pool,
+        "counts": await read_counts(client, name),
+        "by_worker": {worker: [job for job in pool.jobs if job.worker == worker] for worker in pool.workers},
+    }
+    return Page("pool.html", name, details, (visit.below(f"work/{name}/"), visit.below(f"{ROOT}{name}/")), every=5.0)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from recipes.console.addresses import RequestError
+from recipes.console.applications import elsewhere
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import readable
 from recipes.formats import ROOT
 from recipes.instance import Status
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.services import ask_for, instances, services
 
@@ -18,7 +20,9 @@ async def show(visit: Visit) -> Page:
     """Show all services, or the instances of one."""
     name = visit.query.text("service")
     if not name:
-        return Page("services.html", "Services", {"services": await services(visit.recipes)}, (visit.below(ROOT),))
+        listed = await services(visit.recipes)
+        others = [] if listed else await elsewhere(visit, RecipeKind.SERVICE)
+        return Page("services.html", "Services", {"services": listed, "elsewhere": others}, (visit.below(ROOT),))
     found = await instances(visit.recipes, name)
     start = visit.query.number("from")
     shown = found[start : start + ROWS_MAX]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from recipes.console.applications import elsewhere
 from recipes.console.visit import Page, Visit
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.timetables import runs, timetables
 
 
@@ -11,5 +13,7 @@ async def show(visit: Visit) -> Page:
     name = visit.query.text("job")
     follows = tuple(visit.below(root) for root in ("fires/", "fires.open/", "fires.claims/"))
     if not name:
-        return Page("timetables.html", "Timetables", {"jobs": await timetables(visit.recipes)}, follows)
+        listed = await timetables(visit.recipes)
+        others = [] if listed else await elsewhere(visit, RecipeKind.TIMETABLE)
+        return Page("timetables.html", "Timetables", {"jobs": listed, "elsewhere": others}, follows)
     return Page("timetable.html", name, {"job": name, "runs": await runs(visit.recipes, name)}, follows)

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from recipes.console import values
+from recipes.console.applications import elsewhere
 from recipes.console.visit import Follow, Page, Visit
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.topics import ShardState, read_topic, shards, topics
 from recipes.subscriber import TopicKeys
 
@@ -38,7 +40,9 @@ async def show(visit: Visit) -> Page:
     """Show all topics, or one with its groups and its last messages."""
     name = visit.query.text("topic")
     if not name:
-        return Page("topics.html", "Topics", {"topics": await topics(visit.recipes)}, _follows(visit, ""), every=5.0)
+        listed = await topics(visit.recipes)
+        others = [] if listed else await elsewhere(visit, RecipeKind.TOPIC)
+        return Page("topics.html", "Topics", {"topics": listed, "elsewhere": others}, _follows(visit, ""), every=5.0)
     keys = TopicKeys(name)
     topic, states, latest = await asyncio.gather(
         read_topic(visit.recipes, keys),

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 
 from recipes.console import values
+from recipes.console.applications import elsewhere
 from recipes.console.confirmation import ask
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import many, readable
 from recipes.errors import NotHeldError
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
-from recipes.inventory.work_queues import ROOT, claims, work_queues
+from recipes.inventory.names import names_below
+from recipes.inventory.work_queues import ROOT, claims, read_counts
 from recipes.queue import Queue
 
 
@@ -18,17 +21,21 @@ async def show(visit: Visit) -> Page:
     """Show all queues, or one with what it gave up."""
     name = visit.query.text("queue")
     if not name:
-        return Page("queues.html", "Queues", {"queues": await work_queues(visit.recipes)}, (visit.below(ROOT),))
+        listed = [(name, await read_counts(visit.recipes, name)) for name in await names_below(visit.recipes, ROOT)]
+        others = [] if listed else await elsewhere(visit, RecipeKind.QUEUE)
+        return Page("queues.html", "Queues", {"queues": listed, "elsewhere": others}, (visit.below(ROOT),))
     queue = Queue(visit.recipes, name)
-    stats, dead, claimed = await asyncio.gather(queue.stats(), queue.dead_letters(), claims(visit.recipes, name))
+    counts, dead, claimed = await asyncio.gather(
+        read_counts(visit.recipes, name), queue.dead_letters(), claims(visit.recipes, name)
+    )
     details = {
         "queue": name,
-        "stats": stats,
+        "counts": counts,
         "dead": [(item, values.brief(item.value)) for item in dead],
         "claimed": claimed,
         "lives": await lives_of(visit.recipes, (claim.lease_id for claim in claimed)),
     }
-    return Page("queue.html", name, details, (visit.below(f"{ROOT}{name}/"),))
+    return Page("queue.html", name, details, (visit.below(f"{ROOT}{name}/"),), every=5.0)
 
 
 async def change(visit: Visit) -> Page | Done:

@@ -58,6 +58,7 @@ function morphChildren(old, fresh) {
     let found = name(wanted) ? named.get(name(wanted)) : place;
     if (found && !alike(found, wanted)) found = null;
     if (found) {
+      named.delete(name(found)); // a second one of this name is made anew
       if (found === place) place = place.nextSibling;
       else old.insertBefore(found, place);
       morph(found, wanted);

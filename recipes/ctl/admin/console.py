@@ -27,21 +27,9 @@ def run(invocation: Invocation) -> None:
         raise bad_args("console takes no arguments: --listen says where it listens")
     invocation.read_environment()
     flags = invocation.flags
-    try:
-        host, port = parse_listen(flags.text("listen"))
-    except ValueError as error:
-        raise bad_args(f"--listen={flags.text('listen')}: {error}") from None
-    credentials = credentials_of(invocation)
-    connection = Connection(
-        tuple(endpoints_of(flags)),
-        timeout=invocation.timeout,
-        dial_timeout=flags.seconds("dial-timeout"),
-        tls=tls_context(flags),
-        http_tls=http_tls_context(flags),
-        user=None if credentials is None else credentials.user,
-        password="" if credentials is None else credentials.password,
-        must_sign_in=flags.on("sign-in") and credentials is None,
-    )
+    host, port = listen_address(invocation)
+    connection = connection_of(invocation)
+    connection = replace(connection, must_sign_in=flags.on("sign-in") and connection.user is None)
     cert_file, key_file = flags.text("cert-file"), flags.text("key-file")
     _check_certificate(cert_file, key_file)
     options = Options(
@@ -61,10 +49,36 @@ def run(invocation: Invocation) -> None:
     try:
         run_server_loop(_serve(invocation, connection, options))
     except OSError as error:
-        raise CommandError(
-            EXIT_ERROR,
-            f"cannot listen on {host}:{port}: {error.strerror or error}; --listen={host}:0 takes a free port",
-        ) from None
+        raise cannot_listen(host, port, error) from None
+
+
+def listen_address(invocation: Invocation) -> tuple[str, int]:
+    """Return host and port of ``--listen``."""
+    text = invocation.flags.text("listen")
+    try:
+        return parse_listen(text)
+    except ValueError as error:
+        raise bad_args(f"--listen={text}: {error}") from None
+
+
+def cannot_listen(host: str, port: int, error: OSError) -> CommandError:
+    """Return the error for an address that cannot be had."""
+    text = f"cannot listen on {host}:{port}: {error.strerror or error}; --listen={host}:0 takes a free port"
+    return CommandError(EXIT_ERROR, text)
+
+
+def connection_of(invocation: Invocation) -> Connection:
+    """Return the way to the cluster that the flags describe."""
+    flags, credentials = invocation.flags, credentials_of(invocation)
+    return Connection(
+        tuple(endpoints_of(flags)),
+        timeout=invocation.timeout,
+        dial_timeout=flags.seconds("dial-timeout"),
+        tls=tls_context(flags),
+        http_tls=http_tls_context(flags),
+        user=None if credentials is None else credentials.user,
+        password="" if credentials is None else credentials.password,
+    )
 
 
 def _check_certificate(cert_file: str, key_file: str) -> None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.timetables import runs, timetables
 
 Record = dict[str, Json]
@@ -15,10 +17,10 @@ def run(invocation: Invocation) -> None:
     """Print the jobs, or the runs of one."""
     job = one_name(invocation, "job")
     if job is None:
-        show(invocation, connected(invocation, _jobs), ("job", "last", "running", "waiting"))
+        show(invocation, listed(invocation, RecipeKind.TIMETABLE, _jobs), ("job", "last", "running", "waiting"))
     else:
         columns = ("time", "process", "state", "seconds", "tries")
-        show(invocation, connected(invocation, lambda client: _runs(client, job)), columns)
+        show(invocation, listed(invocation, RecipeKind.TIMETABLE, lambda client: _runs(client, job), job), columns)
 
 
 async def _jobs(client: Client) -> list[Record]:

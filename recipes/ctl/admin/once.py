@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.once import Record as Work
 
@@ -18,7 +20,7 @@ Record = dict[str, Json]
 def run(invocation: Invocation) -> None:
     """Print what was begun, failed or is done: all of it, or what has one name."""
     name = one_name(invocation, "name")
-    found = connected(invocation, lambda client: _records(client, name))
+    found = listed(invocation, RecipeKind.ONCE, lambda client: _records(client, name), name)
     show(invocation, found, ("name", "state", "owner", "text", "seconds_left"))
 
 

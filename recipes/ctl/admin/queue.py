@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.work_queues import work_queues
 from recipes.queue import Queue
 
@@ -18,10 +20,10 @@ def run(invocation: Invocation) -> None:
     name = one_name(invocation, "queue")
     if name is None:
         counts = ("ready", "delayed", "claimed", "dead", "waiting")
-        show(invocation, connected(invocation, _queues), ("queue", *counts))
+        show(invocation, listed(invocation, RecipeKind.QUEUE, _queues), ("queue", *counts))
     else:
         columns = ("id", "priority", "tries", "error", "value")
-        show(invocation, connected(invocation, lambda client: _dead(client, name)), columns)
+        show(invocation, listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name), columns)
 
 
 def retry(invocation: Invocation) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.formats import Format, Native, format_of
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.services import instances, services
 
@@ -24,9 +26,13 @@ def run(invocation: Invocation) -> None:
         raise bad_args(f'--format={name}: give "native", "grpc-naming" or "skydns"') from None
     if service is not None:
         columns = ("id", "address", "status", "weight", "version", "tags", "metadata", "seconds_left")
-        show(invocation, connected(invocation, lambda client: _instances(client, format, service)), columns)
+        show(
+            invocation,
+            listed(invocation, RecipeKind.SERVICE, lambda client: _instances(client, format, service), service),
+            columns,
+        )
     elif isinstance(format, Native):
-        show(invocation, connected(invocation, _services), ("service", "instances", "up"))
+        show(invocation, listed(invocation, RecipeKind.SERVICE, _services), ("service", "instances", "up"))
     else:
         raise bad_args(f"services in the format {name} cannot be listed: name one")
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.topics import shards, topics
 from recipes.subscriber import TopicKeys
 from recipes.topic import Topic
@@ -19,10 +21,14 @@ def run(invocation: Invocation) -> None:
     topic = one_name(invocation, "topic")
     if topic is None:
         columns = ("topic", "messages", "oldest", "newest", "gone", "groups")
-        show(invocation, connected(invocation, _topics), columns)
+        show(invocation, listed(invocation, RecipeKind.TOPIC, _topics), columns)
     else:
         columns = ("group", "shard", "offset", "waiting", "failing", "dead")
-        show(invocation, connected(invocation, lambda client: _groups(client, TopicKeys(topic))), columns)
+        show(
+            invocation,
+            listed(invocation, RecipeKind.TOPIC, lambda client: _groups(client, TopicKeys(topic)), topic),
+            columns,
+        )
 
 
 def dead(invocation: Invocation) -> None:

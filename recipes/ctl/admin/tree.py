@@ -7,7 +7,7 @@ from recipes.ctl.core.flags import Flag
 
 RECIPES = "Recipes: what applications keep in the store"
 
-_NAMESPACE = Flag("namespace", "", "what the application's client puts in front of every key")
+_NAMESPACE = Flag("namespace", "", "what the application's client puts in front of every key (or KVCTL_NAMESPACE)")
 _WHY = Flag("why", "", "the reason, for the history")
 _WHO = Flag("who", "", "who does it (user and host when not given)")
 _UNCHECKED = Flag("unchecked", False, "store it although it does not fit the schema that a program stored")
@@ -44,6 +44,13 @@ $ kvctl console
 $ kvctl console --endpoints 10.0.0.5:2379 --listen 0.0.0.0:8379 --cert-file web.crt --key-file web.key
 
 --cert, --key and --cacert are for the way to the cluster, --cert-file and --key-file for browsers."""
+
+
+_METRICS_LONG = """Queues, consumer groups, services, locks, timetables and configurations of all namespaces, or
+of one. The keys are listed once and then watched, so a scrape asks the cluster nothing.
+Ages count from the start of this command at most.
+
+$ kvctl metrics --listen 127.0.0.1:9379"""
 
 
 _GRANT_LONG = """Grants what a program needs for a recipe, wherever that keeps its keys. A name that ends in /
@@ -118,6 +125,14 @@ def recipe_commands() -> tuple[Command, ...]:
                 Flag("sign-in", False, "ask for a user even if --cert is that of one (kvserver, and etcd from 3.7 on)"),
             ),
             long=_CONSOLE_LONG,
+            group=RECIPES,
+        ),
+        Command(
+            "metrics",
+            "Serves metrics of the recipes to Prometheus",
+            "recipes.ctl.admin.metrics:run",
+            flags=(_NAMESPACE, Flag("listen", "", "address and port; without it the metrics are printed once")),
+            long=_METRICS_LONG,
             group=RECIPES,
         ),
         Command(

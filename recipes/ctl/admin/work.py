@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.pools import pools, read_pool
 
 Record = dict[str, Json]
@@ -16,10 +18,10 @@ def run(invocation: Invocation) -> None:
     name = one_name(invocation, "pool")
     if name is None:
         counts = ("workers", "under_way", "ready", "delayed", "dead", "results")
-        show(invocation, connected(invocation, _pools), ("pool", *counts))
+        show(invocation, listed(invocation, RecipeKind.POOL, _pools), ("pool", *counts))
     else:
         columns = ("worker", "job", "done", "note", "about")
-        show(invocation, connected(invocation, lambda client: _workers(client, name)), columns)
+        show(invocation, listed(invocation, RecipeKind.POOL, lambda client: _workers(client, name), name), columns)
 
 
 async def _pools(client: Client) -> list[Record]:

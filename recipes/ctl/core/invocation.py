@@ -54,6 +54,8 @@ class Invocation:
         self._client: Client | None = None
         self._printer: Printer | None = None
         self._environment_read = False
+        if flags.has("namespace") and "namespace" not in flags.given and environ.get("KVCTL_NAMESPACE"):
+            flags.set("namespace", environ["KVCTL_NAMESPACE"])
 
     @property
     def args(self) -> list[bytes]:

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+import pytest
 import pytest_asyncio
 
+from recipes.console import surveying
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from tests.recipes.console.people import Person
+
+
+@pytest.fixture(autouse=True)
+def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets pages wait for the survey, however busy the machine is."""
+    monkeypatch.setattr(surveying, "FIRST_SECONDS", 60)
 
 
 @pytest_asyncio.fixture

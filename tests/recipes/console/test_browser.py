@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
+from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from pydantic import BaseModel
 from selenium.webdriver.common.keys import Keys
 
-from recipes.sync import Client, ConfigStore, Lock, Queue, Registry, Topic, Work
+from recipes.sync import Client, ConfigStore, HotConfig, Lock, Queue, Registry, Topic, Work
 from recipes.testing import EmbeddedNode
 from tests.recipes.console import browser as browsers
 from tests.recipes.console.browser import DESKTOP, PHONE, Browser
+from tests.support.processes import ServerProcess
+from tests.web.proxies import NGINX, installed
 
 pytestmark = pytest.mark.processes
 
@@ -115,6 +120,7 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
     name, inside = quote(HOSTILE), f"in={namespace}"
     for path in (
         "/",
+        f"/?{inside}",
         f"/keys?below={namespace}config/",
         f"/keys?key={namespace}config/{name}",
         f"/keys/edit?key={namespace}config/{name}",
@@ -141,6 +147,8 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
         "/users",
     ):
         browser.open(url + path, width=PHONE)
+        if path == f"/?{inside}":
+            browser.see("1 item failed")
         if path not in ("/", "/members", "/users"):
             assert "<img src=x" in browser.driver.page_source.replace("&lt;", "<"), path
         assert browser.driver.execute_script(MARKUP) == 0, path
@@ -183,6 +191,74 @@ def test_pages_show_what_programs_do_while_it_happens(
         with browser.comes('"size": 2', "more load"):
             store.publish('{"size": 2}', why="more load")
     assert browser.complaints() == []
+
+
+class Settings(BaseModel):
+    size: int = 1
+
+
+def test_concerns_come_and_go(browser: Browser, url: str, store: Client, namespace: str) -> None:
+    shop = f"{namespace}shop/"
+    kv = store.namespaced(shop)
+    queue = Queue(kv, "mail", max_tries=1)
+    browser.open(f"{url}/?in={namespace}")
+    with (
+        HotConfig(kv, "config/app", model=Settings, default=Settings()),
+        Registry(kv).register("web", "10.0.0.5:80", ttl=600) as web,
+        queue.consumer(ttl=600) as jobs,
+    ):
+        browser.see("All is well", "1 service")
+        with browser.comes(
+            f"1 instance refused the configuration {shop}config/app",
+            f"1 item failed in mail of {shop}",
+            f"Service web of {shop} is not up",
+        ):
+            kv.put("config/app", '{"size": "large"}')
+            queue.put("to ada")
+            jobs.claim(timeout=30).nack("no such user")
+            web.update(status="down")
+        with browser.comes("All is well"):
+            kv.put("config/app", '{"size": 2}')
+            queue.retry()
+            web.update(status="up")
+    browser.see(f"Service web of {shop} has no instance left")
+
+
+class DocumentedNginx(ServerProcess):
+    """nginx before a console, with the lines of the manual."""
+
+    def __init__(self, program: str, console: str) -> None:
+        super().__init__()
+        manual = (Path(__file__).parents[3] / "docs/console.md").read_text()
+        (location,) = re.findall(r"```nginx\n(.*?)```", manual, re.DOTALL)
+        self.data_dir.mkdir()
+        (self.data_dir / "conf").write_text(
+            NGINX.partition("listen")[0].format(home=self.data_dir)
+            + f"listen {self.endpoint}; location /health {{ return 200; }} location / {{ return 404; }}"
+            + location.replace("http://127.0.0.1:8379", console)
+            + "}}"
+        )
+        self.args = [program, "-e", "stderr", "-c", str(self.data_dir / "conf")]
+
+    def command(self) -> list[str]:
+        return self.args
+
+
+def test_below_a_path_of_nginx(browser: Browser, console: Console, node: EmbeddedNode, namespace: str) -> None:
+    program = installed("nginx") or pytest.skip("nginx is not installed")
+    with DocumentedNginx(program, console(node.endpoint)) as nginx, Client(node.endpoint, timeout=30) as kv:
+        browser.open(f"{nginx.client_url}/console")
+        browser.click("Keys", within="nav")
+        browser.open(f"{browser.driver.current_url}?key={namespace}k")
+        with browser.comes("through the proxy"):
+            kv.put(f"{namespace}k", "through the proxy")
+        browser.click("Edit")
+        browser.type("value", "and back")
+        browser.click("See what changes")
+        browser.click("Write")
+        browser.see("is written", "and back")
+        assert browser.complaints() == []
+        browser.open("about:blank")  # so that no stream breaks with nginx
 
 
 def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: EmbeddedNode, namespace: str) -> None:

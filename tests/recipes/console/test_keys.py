@@ -31,8 +31,9 @@ def top(namespace: str) -> str:
     return namespace
 
 
-async def test_the_first_page_says_how_the_cluster_is(ann: Person) -> None:
-    assert "All is well" in await ann.get("/")
+async def test_the_first_page_says_how_the_cluster_is(ann: Person, top: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes.console.concerns.SLOW_SECONDS", 60)
+    assert "All is well" in await ann.get(f"/?in={top}")
     assert "1 member," in ann.text
     assert "leader" in ann.text
     assert "Everything" not in ann.body

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from urllib.parse import quote
@@ -28,6 +29,7 @@ from recipes import (
     Topic,
     Work,
 )
+from recipes.console.timeline import Span, Timeline
 from recipes.inventory.services import instances
 from tests.recipes.console.people import Person
 
@@ -65,7 +67,7 @@ async def test_every_page_says_how_to_begin(look: Open) -> None:
         assert words in await look(path)
 
 
-async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, look: Open) -> None:
+async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, look: Open, namespace: str) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put("to ada")
     async with (
@@ -74,19 +76,41 @@ async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, l
     ):
         await (await jobs.claim(timeout=SECONDS)).nack("no such user")
         page = await look("/")
-        assert "1 item failed in mail See why" in page
+        assert f"1 item failed in mail of {namespace} See why" in page
         assert [link for link in ann.links("/queues?") if link.endswith("&queue=mail")]
-        assert "Service web is not up" in page
+        assert f"Service web of {namespace} is not up" in page
         assert "1 service, 1 instance 1 queue" in page
 
 
-async def test_the_overview_names_the_namespaces_of_applications(kv: Client, endpoint: str, ann: Person) -> None:
+async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: Person, look: Open) -> None:
     async with (
-        Client(endpoint, namespace="0-shop/") as shop,  # before the many of other tests: the page names the first ones
+        Client(endpoint, namespace="0-shop/", timeout=SECONDS) as shop,  # pages name the first ones of all tests'
         Registry(shop).register("web", "10.0.0.5:80", ttl=600),
+        Lock(shop, "jobs/nightly", ttl=600),
+        Election(shop, "scheduler", ttl=600).lead("ann"),
     ):
         await ann.get("/")
-        assert "Applications have namespaces too: 0-shop/" in ann.text
+        assert "Below 0-shop/ 1 service, 1 instance 2 locks and elections" in ann.text
+        assert "1 service below 0-shop/" in await look("/services")
+        assert ann.links("/services?in=0-shop/")
+
+
+async def test_what_is_in_work_does_not_wait_and_says_since_when(
+    kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work = Work(kv, "thumbnails")
+    await work.submit("cat.png")
+    await work.queue.put("tomorrow.png", delay=86_400)
+    async with work.worker("ada", ttl=600) as ada:
+        job = await ada.next(timeout=SECONDS)
+        spans = {job.fencing_token: Span(time.time() - 7200, time.time() - 7198)}
+        monkeypatch.setattr(Timeline, "when", lambda self, revision: spans.get(revision))
+        page = await look("/queues", queue="thumbnails")
+        assert "0 waiting, 1 for later, 1 in work" in page
+        assert f"{job.id} 2 h ago" in page
+        assert "thumbnails 0 1 1 0" in await look("/queues")
+        await job.report(0.5)
+        assert f"ada {job.id} 2 h ago 50%" in await look("/work", pool="thumbnails")
 
 
 async def test_services(kv: Client, look: Open) -> None:

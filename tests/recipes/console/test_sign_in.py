@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from urllib.parse import urlencode
 
 import pytest
 import pytest_asyncio
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, Lock, Registry
+from recipes import Client, ClientError, Lock, Queue, Registry
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
+from recipes.console.surveying import SurveyOnDemand
+from recipes.inventory.layout import RecipeKind
 from tests.recipes.console.people import Person
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
@@ -138,3 +141,35 @@ async def test_recipes_of_a_namespace_that_one_may_read(url: str, guarded: Serve
         assert ann.status == 403
         await ann.get("/locks?in=app/&lock=nightly")
         assert "ann holds" in ann.text
+
+
+async def test_signing_in_below_a_path_stays_there(url: str) -> None:
+    ann = Person(url)
+    proxy = {"X-Forwarded-Prefix": "/console", "X-Forwarded-Proto": "https"}
+    await ann.get("/keys?key=app/greeting", **proxy)
+    body = urlencode({**ann.form("/console/sign-in").fields, "user": "ann", "password": "ann's"})
+    answer = await ann._request("POST", "/sign-in", body, proxy)
+    assert answer.headers["Location"] == "/console/keys?key=app/greeting"
+    assert {"Path=/console/", "Secure"} <= set(answer.headers["Set-Cookie"].split("; "))
+
+
+async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess) -> None:
+    async with Client(guarded.endpoint, user="root", password="root's", timeout=30) as root:
+        await root.auth.add_role("shops")
+        await root.auth.add_user("cat", "cat's")
+        await root.auth.grant_role("cat", "shops")
+        for namespace in ("x/", "y/", "z/"):
+            await Queue(root.namespaced(namespace), "mail").put("to ada")
+        for prefix in ("x/", "x/queues/", "y/"):
+            await root.auth.grant_permission("shops", "read", prefix, prefix=True)
+        async with Client(guarded.endpoint, user="cat", password="cat's", timeout=30) as cat:
+            survey = SurveyOnDemand(cat, "cat")
+            try:
+                assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1, "y/": 1}
+                await root.auth.revoke_permission("shops", "y/", prefix=True)
+                assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1}
+            finally:
+                await survey.close()
+                await root.auth.delete_user("cat")
+                await root.auth.delete_role("shops")
+                await root.delete("x", range_end="{")

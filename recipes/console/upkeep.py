@@ -1,0 +1,71 @@
+"""What a member tells of its certificates and backups. The protocol has no place for either: its metrics do."""
+
+from __future__ import annotations
+
+import re
+import ssl
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from recipes.client.certificates import days_left, read_metrics
+from recipes.client.endpoints import Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class BackupState:
+    """The backups of a kvserver member.
+
+    Attributes:
+        is_scheduled: Whether it is to make them by itself.
+        age_seconds: Since the last good one of those; None without one.
+        has_failed: Whether one of those failed since its start.
+        was_fetched: Whether a client saved a snapshot since its start.
+        uptime_seconds: Since its start; 0 where it does not say.
+    """
+
+    is_scheduled: bool = False
+    age_seconds: float | None = None
+    has_failed: bool = False
+    was_fetched: bool = False
+    uptime_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Upkeep:
+    """Certificates and backups of a member.
+
+    Attributes:
+        certificates: Days left of those that end soon, by the flags that name them.
+        backups: None where the member does not tell.
+    """
+
+    certificates: Mapping[str, float] = field(default_factory=dict)
+    backups: BackupState | None = None
+
+
+def read_upkeep(
+    endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: Upkeep
+) -> Upkeep:
+    """Return what a member tells, or what is ``known`` if it is silent. Blocks. etcd only shows its certificate."""
+    if not (is_kvserver or endpoint.tls):
+        return known
+    shown, metrics = read_metrics(endpoint, tls, timeout, handshake_only=not is_kvserver)
+    if not (shown or metrics):
+        return known
+    return Upkeep(days_left(shown, metrics), _backups(metrics, time.time()) if metrics else known.backups)
+
+
+def _backups(metrics: str, now: float) -> BackupState:
+    def sample(series: str) -> float | None:
+        found = re.search(rf"^{series} ([\d.e+]+)$", metrics, re.MULTILINE)
+        return float(found[1]) if found else None
+
+    last = sample("kvserver_backup_last_success_timestamp_seconds")
+    return BackupState(
+        is_scheduled=last is not None,
+        age_seconds=now - last if last else None,
+        has_failed=bool(sample('kvserver_backups_total{result="failed"}')),
+        was_fetched=bool(sample('grpc_server_handled_total{(?=.*grpc_code="OK").*grpc_method="Snapshot".*}')),
+        uptime_seconds=now - (sample("process_start_time_seconds") or now),
+    )

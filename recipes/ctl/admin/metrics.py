@@ -1,0 +1,98 @@
+"""``metrics``: how the recipes are doing, for Prometheus."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack, suppress
+
+from prometheus_client import CollectorRegistry, generate_latest
+from tornado.httpserver import HTTPServer
+from tornado.web import Application, RedirectHandler, RequestHandler
+
+from kvserver.metrics import CONTENT_TYPE
+from kvserver.processes import on_stop_signals, run_server_loop
+from recipes.client.keys import to_bytes
+from recipes.console.connection import Connection
+from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.metrics import RecipeCollector
+from recipes.inventory.survey import Survey
+
+TELL_SECONDS = 1.0
+"""How soon it is said that the cluster is lost, or found again."""
+
+
+class ScrapeHandler(RequestHandler):
+    """Answers ``/metrics``."""
+
+    def get(self) -> None:
+        self.set_header("Content-Type", CONTENT_TYPE)
+        self.finish(generate_latest(self.settings["registry"]))
+
+
+def run(invocation: Invocation) -> None:
+    """Serve the metrics until Ctrl-C; without ``--listen``, print them once."""
+    if invocation.words:
+        raise bad_args("metrics takes no arguments: --listen says where it listens")
+    invocation.read_environment()
+    with ExitStack() as stack:
+        sockets = []
+        if invocation.flags.text("listen"):
+            host, port = listen_address(invocation)
+            try:
+                family = socket.AF_INET6 if ":" in host else socket.AF_INET
+                sockets = [stack.enter_context(socket.create_server((host, port), family=family))]
+                sockets[0].setblocking(False)
+            except OSError as error:
+                raise cannot_listen(host, port, error) from None
+        invocation.write(run_server_loop(_export(invocation, connection_of(invocation), sockets)))
+
+
+async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
+    """Serve on the sockets; without any, return the metrics."""
+    async with connection.client() as client, asyncio.TaskGroup() as tasks:
+        survey = Survey(client, user=connection.user or "", prefix=to_bytes(invocation.flags.text("namespace")))
+        registry = CollectorRegistry()
+        registry.register(RecipeCollector(survey))
+        following = tasks.create_task(survey.run())
+        try:
+            if sockets:
+                await _serve(invocation, survey, registry, sockets)
+                return b""
+            await survey.tried.wait()
+            if not (problem := survey.problem):
+                return generate_latest(registry)
+        finally:
+            following.cancel()
+    raise CommandError(EXIT_ERROR, problem)
+
+
+async def _serve(
+    invocation: Invocation, survey: Survey, registry: CollectorRegistry, sockets: list[socket.socket]
+) -> None:
+    stop = asyncio.Event()
+    on_stop_signals(lambda _: stop.set())
+    application = Application(
+        [("/metrics", ScrapeHandler), ("/", RedirectHandler, {"url": "metrics", "permanent": False})],
+        registry=registry,
+        compress_response=True,
+        log_function=lambda handler: None,
+    )
+    server = HTTPServer(application)
+    server.add_sockets(sockets)
+    host, port = sockets[0].getsockname()[:2]
+    invocation.line(f"The metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics (Ctrl-C ends it)")
+    invocation.stdout.flush()
+    is_lost = False
+    try:
+        while not stop.is_set():
+            if survey.tried.is_set() and bool(survey.problem) != is_lost:
+                is_lost = not is_lost
+                invocation.complain(f"recipes_up is 0: {survey.problem}" if is_lost else "recipes_up is 1 again")
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), TELL_SECONDS)
+    finally:
+        server.stop()
+        await server.close_all_connections()

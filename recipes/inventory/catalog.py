@@ -1,0 +1,144 @@
+"""The keys of all recipes in all namespaces, sorted by what they belong to. Pure; time arrives as an argument.
+
+Of items, messages and documents only the keys are kept. The store keeps no times, and recipes write none, so each key
+has the moment at which it was first seen here.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import NamedTuple
+
+from kvserver.proto import kv_pb2
+from recipes.client.keys import to_text
+from recipes.formats import Native
+from recipes.inventory.layout import KeyRole, RecipeKind, role_of
+from recipes.inventory.locks import queue_of
+
+READ_PARTS = frozenset({"instances", "contenders", "shards", "count", "runs"})
+"""Keys whose value or lease matters."""
+
+EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}
+"""For how long these are remembered after their last key: a service whose instances all died leaves none."""
+
+
+class Sighting(NamedTuple):
+    """A key.
+
+    Attributes:
+        revision: When it was created.
+        at: When it was first seen, in seconds since 1970.
+        text: An instance's status, or the value of a record in :data:`READ_PARTS`.
+    """
+
+    revision: int
+    at: float
+    text: str
+
+
+@dataclass(slots=True)
+class Resource:
+    """One queue, service, lock and so on.
+
+    Attributes:
+        kind: Which of them.
+        namespace: Its namespace; "" for locks and configurations.
+        name: Its name.
+        parts: Its keys by part and rest (:class:`~recipes.inventory.layout.KeyRole`), in the order of their creation.
+        released_at: When its latest key went; of a lock, when the latest holder did.
+    """
+
+    kind: RecipeKind
+    namespace: str
+    name: str
+    parts: defaultdict[str, dict[str, Sighting]] = field(default_factory=lambda: defaultdict(dict))
+    released_at: float = 0.0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no key any more."""
+        return not any(self.parts.values())
+
+    @property
+    def is_inner(self) -> bool:
+        """Whether it is a part of another: a worker's inbox, or the shards of a consumer group."""
+        return "@" in self.name and self.kind in (RecipeKind.QUEUE, RecipeKind.PARTITIONS)
+
+
+class Catalog:
+    """All resources."""
+
+    def __init__(self) -> None:
+        self._resources: dict[RecipeKind, dict[tuple[str, str], Resource]] = {kind: {} for kind in RecipeKind}
+
+    def all(self, kind: RecipeKind) -> list[Resource]:
+        """Return those of a kind, by namespace and name, with the empty ones that are still remembered."""
+        return sorted(self._resources[kind].values(), key=attrgetter("namespace", "name"))
+
+    def find(self, kind: RecipeKind, namespace: str, name: str) -> Resource | None:
+        """Return one, None if it is not known."""
+        return self._resources[kind].get((namespace, name))
+
+    def namespaces(self, kind: RecipeKind, name: str | None = None) -> Counter[str]:
+        """Return how many of a kind each namespace has; only those of one name if that is given."""
+        return Counter(one.namespace for one in self.all(kind) if name in (None, one.name) and not one.is_empty)
+
+    def put(self, role: KeyRole, kv: kv_pb2.KeyValue, now: float) -> None:
+        """Take note of a key that was written."""
+        text = _text_of(role, kv) if role.part in READ_PARTS else ""
+        if text is None:
+            self.delete(role, now)
+            return
+        resource = self.find(role.kind, role.namespace, role.name)
+        if resource is None:
+            resource = Resource(role.kind, role.namespace, role.name)
+            self._resources[role.kind][role.namespace, role.name] = resource
+        keys = resource.parts[role.part]
+        known = keys.get(role.rest)
+        keys[role.rest] = Sighting(kv.create_revision, now if known is None else known.at, text)
+
+    def delete(self, role: KeyRole, now: float) -> None:
+        """Take note of a key that went."""
+        resource = self.find(role.kind, role.namespace, role.name)
+        if resource is None or role.rest not in (keys := resource.parts[role.part]):
+            return
+        if role.kind is not RecipeKind.LOCK or role.rest == next(iter(keys)):
+            resource.released_at = now
+        del keys[role.rest]
+        if not keys and role.kind not in EMPTY_SECONDS and resource.is_empty:
+            del self._resources[role.kind][role.namespace, role.name]
+
+    def replace(self, listing: Iterable[kv_pb2.KeyValue], now: float) -> None:
+        """Take a listing for all that there is. Keys that were known keep their age."""
+        in_order = sorted(listing, key=attrgetter("create_revision"))
+        listed = {role: kv for kv in in_order if (role := role_of(to_text(kv.key))) is not None}
+        for resource in [one for kind in RecipeKind for one in self.all(kind)]:
+            for part, keys in resource.parts.items():
+                for rest, known in list(keys.items()):
+                    role = KeyRole(resource.kind, resource.namespace, resource.name, part, rest)
+                    if role not in listed or listed[role].create_revision != known.revision:
+                        self.delete(role, now)
+        for role, kv in listed.items():
+            self.put(role, kv, now)
+
+    def forget(self, now: float) -> None:
+        """Drop what has been empty for long."""
+        for kind, seconds in EMPTY_SECONDS.items():
+            for resource in self.all(kind):
+                if resource.is_empty and now - resource.released_at > seconds:
+                    del self._resources[kind][resource.namespace, resource.name]
+
+
+def _text_of(role: KeyRole, kv: kv_pb2.KeyValue) -> str | None:
+    """Return what is kept of a value, None if the key only looks like a recipe's."""
+    if role.kind is RecipeKind.LOCK:
+        return None if queue_of(kv.key, kv.lease) is None else ""
+    if role.kind is RecipeKind.SERVICE:
+        try:
+            return Native().decode(role.name, role.rest, kv.value).status.value
+        except ValueError:
+            return None
+    return kv.value.decode(errors="replace")

@@ -1,0 +1,71 @@
+"""What the overview says of backups and certificates."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from recipes.client.cluster import Member
+from recipes.client.maintenance import read_snapshot
+from recipes.console.concerns import concerns
+from recipes.console.connection import Connection
+from recipes.console.monitor import Monitor, Reading
+from recipes.console.upkeep import BackupState, Upkeep
+from tests.support.certificates import TestAuthority
+from tests.support.processes import NodeProcess
+
+DAYS_2 = 2 * 86_400
+
+
+@pytest.mark.parametrize(
+    ("states", "said"),
+    [
+        ([None], ""),
+        ([BackupState(uptime_seconds=DAYS_2), None], ""),
+        ([BackupState()], "info: No backups are made"),
+        ([BackupState(uptime_seconds=DAYS_2)], "warn: The cluster has had no backup for more than a day"),
+        ([BackupState(was_fetched=True)], "info: Backups are made from outside, and their age is not known"),
+        ([BackupState(True)], ""),
+        ([BackupState(True, has_failed=True)], "warn: No backup has worked yet"),
+        ([BackupState(True, DAYS_2), BackupState()], "warn: The last good backup is 2 days old"),
+        ([BackupState(True, DAYS_2), BackupState(True, 60)], ""),
+    ],
+)
+def test_backups(states: list[BackupState | None], said: str) -> None:
+    readings = [Reading(Member(1, "a", (), (), False), None, 0, "", "", upkeep=Upkeep({}, one)) for one in states]
+    assert "".join(f"{one.level}: {one.what}" for one in concerns(readings, []) if "ackup" in one.what) == said
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes.console.monitor.UPKEEP_SECONDS", 0)
+    monkeypatch.setattr("recipes.console.monitor.ANSWER_SECONDS_MAX", 60)
+    authority = TestAuthority(tmp_path)
+    node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])
+    node.context = authority.context()
+    connection = Connection((node.client_url,), 60, 60, tls=authority.context(), http_tls=authority.context())
+    monitor = Monitor(connection)
+
+    async def upkeep() -> Upkeep:
+        return (await monitor.with_upkeep())[0].upkeep
+
+    with node:
+        try:
+            await monitor.start()
+            before = await upkeep()
+            assert list(before.certificates) == ["cert-file"]
+            assert before.backups is not None
+            assert (before.backups.is_scheduled, before.backups.was_fetched) == (True, False)
+            authority.server(days=90)
+            assert not (await upkeep()).certificates
+            async with connection.client() as kv, asyncio.timeout(60):
+                assert [part async for part in read_snapshot(kv.rpc)]
+                while not ((backups := (await upkeep()).backups) and backups.age_seconds and backups.was_fetched):
+                    pass
+            assert backups.age_seconds < DAYS_2
+            assert not backups.has_failed
+        finally:
+            await monitor.close()

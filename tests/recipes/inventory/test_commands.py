@@ -1,0 +1,95 @@
+"""``kvctl metrics``, and how ``kvctl`` finds namespaces."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from urllib.request import urlopen
+
+import pytest
+
+from recipes.ctl.cli import main
+from recipes.sync import Client, Queue, Registry
+from recipes.testing import EmbeddedNode
+from tests.support.processes import refusing_port
+
+
+def kvctl(endpoint: str, *arguments: str, code: int = 0, **environ: str) -> tuple[str, str]:
+    out, err = io.BytesIO(), io.BytesIO()
+    command = ["--endpoints", endpoint, "--command-timeout=60s", *arguments]
+    assert main(command, io.BytesIO(), out, err, environ) == code, err.getvalue()
+    return out.getvalue().decode(), err.getvalue().decode()
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[str]:
+    """A server with nothing but two services and a queue below ``shop/``."""
+    with (
+        EmbeddedNode() as node,
+        Client(node.endpoint, namespace="shop/", timeout=60) as kv,
+        Registry(kv).register("web", "10.0.0.5:80", ttl=600),
+        Registry(kv).register("payments", "10.0.0.6:80", ttl=600),
+    ):
+        Queue(kv, "mail").put("to ada")
+        yield node.endpoint
+
+
+def test_an_empty_list_names_the_namespace(shop: str) -> None:
+    advice = "below shop/: give --namespace shop/ or set KVCTL_NAMESPACE\n"
+    assert kvctl(shop, "services") == ("SERVICE  INSTANCES  UP\n", f"2 services {advice}")
+    assert kvctl(shop, "services", "web")[1] == f"web is {advice}"
+    assert kvctl(shop, "queue", "--namespace", "shop")[1] == f"1 queue {advice}"
+    for quiet in (
+        ["topics"],
+        ["services", "other"],
+        ["services", "-w", "json"],
+        ["queue", "mail", "--namespace=shop/"],
+    ):
+        assert kvctl(shop, *quiet)[1] == ""
+
+
+def test_the_namespace_comes_from_the_environment_unless_the_flag_is_given(shop: str) -> None:
+    assert "payments" in kvctl(shop, "services", KVCTL_NAMESPACE="shop/")[0]
+    assert "mail" in kvctl(shop, "queue", KVCTL_NAMESPACE="shop/")[0]
+    assert "payments" not in kvctl(shop, "services", "--namespace=", KVCTL_NAMESPACE="shop/")[0]
+
+
+ITEMS = 'recipes_queue_items{name="mail",prefix="shop/",state="waiting"} 1.0'
+
+
+def test_metrics_are_printed_once(shop: str) -> None:
+    assert ITEMS in kvctl(shop, "metrics")[0]
+    assert ITEMS not in kvctl(shop, "metrics", "--namespace=other/")[0]
+    assert "give an address and a port" in kvctl(shop, "metrics", "--listen=here", code=128)[1]
+    assert "cannot listen on" in kvctl(shop, "metrics", f"--listen={shop}", code=1)[1]
+    assert kvctl(f"127.0.0.1:{refusing_port()}", "metrics", "--command-timeout=100ms", code=1)[0] == ""
+
+
+@pytest.mark.processes
+def test_scrapes_read_no_keys(shop: str) -> None:
+    def fetch(url: str) -> str:
+        with urlopen(url, timeout=60) as answer:
+            return answer.read().decode()
+
+    def reads() -> float:
+        lines = fetch(f"http://{shop}/metrics").splitlines()
+        (count,) = (float(line.split()[1]) for line in lines if line.startswith("etcd_mvcc_range_total "))
+        return count
+
+    command = [sys.executable, "-m", "recipes.ctl", "metrics", "--endpoints", shop, "--listen=127.0.0.1:0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None
+            url = process.stdout.readline().split()[4]
+            deadline = time.monotonic() + 60
+            while "\nrecipes_up 1" not in fetch(url):
+                assert time.monotonic() < deadline
+            before = reads()
+            assert all(ITEMS in fetch(url) for _ in range(50))
+            assert reads() - before < 25  # each client reads a key once, to know its store again
+        finally:
+            process.terminate()
+    assert process.returncode == 0

@@ -1,0 +1,201 @@
+"""The survey and its metrics, beside the recipes themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import pytest_asyncio
+from prometheus_client import CollectorRegistry, generate_latest
+from pydantic import BaseModel
+
+from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic
+from recipes.console.applications import application_concerns
+from recipes.inventory.metrics import RecipeCollector
+from recipes.inventory.survey import Survey
+from tests.support.processes import NodeProcess
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+HOUR = 3600
+
+
+class Exported:
+    """The metrics of a survey, as they will be in an hour."""
+
+    def __init__(self, survey: Survey) -> None:
+        self.survey = survey
+        self.registry = CollectorRegistry()
+        self.registry.register(RecipeCollector(survey, lambda: time.time() + HOUR))
+
+    def values(self, metric: str, **labels: str) -> list[float]:
+        samples = (sample for family in self.registry.collect() for sample in family.samples)
+        return [
+            one.value for one in samples if one.name == f"recipes_{metric}" and labels.items() <= one.labels.items()
+        ]
+
+    async def reach(self, metric: str, *values: float, **labels: str) -> None:
+        deadline = time.monotonic() + SECONDS
+        while self.values(metric, **labels) != list(values):
+            assert time.monotonic() < deadline, generate_latest(self.registry).decode()
+            await asyncio.sleep(0.01)
+
+    def concerns(self) -> list[str]:
+        return [one.what for one in application_concerns(self.survey, "", time.time())]
+
+
+@asynccontextmanager
+async def exporting(endpoint: str, namespace: str) -> AsyncIterator[Exported]:
+    async with Client(endpoint, timeout=SECONDS) as client, asyncio.TaskGroup() as tasks:
+        survey = Survey(client, prefix=namespace.encode())
+        following = tasks.create_task(survey.run())
+        await survey.tried.wait()
+        yield Exported(survey)
+        following.cancel()
+
+
+@pytest_asyncio.fixture
+async def exported(endpoint: str, namespace: str) -> AsyncIterator[Exported]:
+    async with exporting(endpoint, namespace) as made:
+        yield made
+
+
+@pytest.mark.parametrize("inner", ["eu/shop/", "shop:", "services/web/"])
+async def test_queues(kv: Client, exported: Exported, namespace: str, inner: str) -> None:
+    queue = Queue(kv.namespaced(inner), "mail", max_tries=1)
+    await queue.put("tomorrow", delay=24 * HOUR)
+    await queue.put("now")
+    await exported.reach("queue_items", 1, 1, 0, 0, prefix=namespace + inner, name="mail")
+    assert exported.values("queue_oldest_waiting_seconds")[0] >= HOUR
+    async with queue.consumer(ttl=600) as jobs:
+        job = await jobs.claim(timeout=SECONDS)
+        await exported.reach("queue_items", 0, 1, 1, 0)
+        assert exported.values("queue_oldest_waiting_seconds") == [0]
+        assert exported.values("queue_oldest_claim_seconds")[0] >= HOUR
+        await job.nack("no such user")
+        await exported.reach("queue_items", 0, 1, 0, 1)
+        idle = asyncio.ensure_future(jobs.claim(timeout=SECONDS))
+        await exported.reach("queue_idle_consumers", 1)
+        assert exported.values("locks") == [0]
+        await queue.retry()
+        await (await idle).ack()
+    await queue.put("due in the hour", delay=HOUR / 2)
+    await exported.reach("queue_items", 1, 1, 0, 0)
+
+
+async def test_consumer_groups(kv: Client, exported: Exported, namespace: str) -> None:
+    topic = Topic(kv, "orders")
+    for number in range(9):
+        await topic.publish(f"order {number}")
+    async with topic.consume("billing", shards=4, tries=1, ttl=600) as group:
+        await exported.reach("group_lag_messages", 9, group="billing")
+        slow, bad, *good = [await group.next(timeout=SECONDS) for _ in range(9)]
+        await asyncio.gather(bad.failed("no such order"), *(one.done() for one in good))
+        await exported.reach("group_lag_messages", 1)
+        await exported.reach("group_failed_messages", 1)
+        assert exported.values("group_lag_seconds")[0] >= HOUR
+        assert exported.values("locks") == [0]
+        assert exported.concerns() == [f"Group billing gave up 1 message in orders of {namespace}"]
+        await slow.done()
+        await exported.reach("group_lag_seconds", 0)
+
+
+async def test_a_service_is_remembered_for_a_day_after_its_last_instance(kv: Client, exported: Exported) -> None:
+    await kv.put("services/other/url", "somebody else's")
+    async with Registry(kv).register("web", "10.0.0.5:80", instance_id="eu/1", ttl=600):
+        await exported.reach("service_instances", 1, state="up")
+    await exported.reach("service_instances", 0, state="up")
+    for hours, values in ((23, [0]), (25, [])):
+        exported.survey.catalog.forget(time.time() + hours * HOUR)
+        assert exported.values("service_instances", state="up") == values
+
+
+async def test_a_lock_is_held_from_the_hand_over_on(kv: Client, exported: Exported, namespace: str) -> None:
+    second = Lock(kv, "jobs/nightly", ttl=600)
+    async with AsyncExitStack() as stack:
+        async with Lock(kv, "jobs/nightly", ttl=600):
+            waiting = asyncio.ensure_future(second.acquire())
+            await exported.reach("lock_contenders", 2, name=f"{namespace}jobs/nightly")
+            before = time.time()
+        await waiting
+        stack.push_async_callback(second.release)
+        await exported.reach("lock_contenders", 1)
+        assert HOUR <= exported.values("lock_held_seconds")[0] <= round(time.time() + HOUR - before, 3)
+    await exported.reach("locks", 0)
+
+
+async def test_what_was_there_before_is_listed(kv: Client, endpoint: str, namespace: str) -> None:
+    await kv.put("orders/694d77aa9e38260f", "has no lease")
+    await Queue(kv.namespaced(b"\xff/"), "mail").put("to ada")
+    async with (
+        RWLock(kv, "db", ttl=600).read_lock(),
+        Semaphore(kv, "api", 2, ttl=600),
+        Registry(kv).register("web", "10.0.0.5:80", status="draining", ttl=600),
+        exporting(endpoint, namespace) as exported,
+    ):
+        assert exported.values("locks") == [2]
+        assert exported.values("lock_contenders", name=f"{namespace}db") == [1]
+        assert exported.values("service_instances", state="draining") == [1]
+        assert exported.values("queue_items", prefix=f"{namespace}\\xff/", state="waiting") == [1]
+
+
+async def test_timetables(kv: Client, exported: Exported, namespace: str) -> None:
+    is_broken = True
+
+    async def report(fire: object) -> None:
+        if is_broken:
+            raise OSError("no printer")
+
+    cron = Cron(kv, "report", 1, late=HOUR)
+    running = asyncio.ensure_future(cron.run(report))
+    try:
+        await exported.reach("timetable_last_run_failed", 1)
+        assert exported.concerns() == [f"The last run of report of {namespace} failed"]
+        is_broken = False
+        await exported.reach("timetable_last_run_failed", 0)
+        assert exported.values("timetable_longest_gap_seconds")[0] >= 1
+        assert exported.values("timetable_last_run_timestamp_seconds") == [pytest.approx(time.time(), abs=HOUR / 2)]
+    finally:
+        cron.stop()
+        await running
+
+
+class Settings(BaseModel):
+    size: int = 1
+
+
+async def test_refusals_count_while_their_version_is_there(kv: Client, exported: Exported) -> None:
+    store = ConfigStore(kv, "app")
+    await store.publish('{"size": 2}')
+    async with (
+        HotConfig(kv, "app", model=Settings, labels={"zone": "eu"}),
+        HotConfig(kv, "fields", model=Settings, default=Settings(), tree=True),
+    ):
+        await store.stage('{"size": "large"}', labels={"zone": "eu"})
+        await kv.put("fields/size", "large")
+        await exported.reach("config_refusals", 1, 1)
+        assert [one.is_tree for _, one in sorted(exported.survey.refused.items())] == [False, True]
+        await store.abort()
+        await kv.delete("fields/size")
+        await exported.reach("config_refusals", 0, 0)
+
+
+@pytest.mark.processes
+async def test_an_outage_is_told_and_another_store_is_listed() -> None:
+    with NodeProcess() as node:
+        async with Client(node.endpoint, timeout=SECONDS) as kv, exporting(node.endpoint, "") as exported:
+            for _ in range(3):
+                await Queue(kv, "mail").put("to ada")
+            await exported.reach("queue_items", 3, state="waiting")
+            node.kill()
+            await exported.reach("up", 0)
+            assert exported.values("queue_items") == []
+            assert exported.concerns() == ["How applications are doing is not known"]
+            node.data_dir.rename(node.data_dir.with_name("lost"))
+            await asyncio.to_thread(node.start)
+            await Queue(kv, "print").put("a letter")
+            await exported.reach("queue_items", 0, 1, state="waiting")
