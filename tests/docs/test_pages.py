@@ -6,11 +6,13 @@ import re
 import shlex
 from functools import cache
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
 
 from kvserver.certificates import parser as cert_parser
+from kvserver.cluster.commands import restore_parser, token_parser
 from kvserver.config import Config
 from recipes.ctl.tree import build
 from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, pages, with_code
@@ -84,6 +86,10 @@ def check(words: list[str]) -> None:
         assert command.run is not None or not rest, f"{command.name} has no command {rest[:1]}"
     elif program == "kvserver" and arguments[:1] == ["cert"]:
         cert_parser().parse_args(arguments[1:])
+    elif program == "kvserver" and arguments[:1] == ["token"]:
+        token_parser().parse_args(list(takewhile(lambda word: word != ">", arguments[1:])))
+    elif program == "kvserver" and arguments[:1] == ["restore"]:
+        restore_parser().parse_args(arguments[1:])
     elif program == "kvserver" and arguments[:1] not in (["cluster"], ["systemd-unit"]):
         Config.load([word for word in arguments if word != "..."], {})
     elif program == "make":
