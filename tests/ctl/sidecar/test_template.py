@@ -122,6 +122,15 @@ def test_without_servers_the_file_stays(once: Once) -> None:
     assert FILE.read_text() == "old\n"
 
 
+def test_a_refusal_at_the_start_ends_the_command(once: Once) -> None:
+    SOURCE.write_text("{{ key('a', 'default') }}")
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=SECONDS) as kv:
+        kv.auth.add_user("root", "secret")
+        kv.auth.grant_role("root", "root")
+        kv.auth.enable()
+        assert "user name is empty" in once("in.j2:out", "--once=false", endpoint=node.endpoint, code=1)
+
+
 def test_owner_mode_and_links_stay_and_equal_bytes_do_nothing(once: Once) -> None:
     FILE.chmod(0o640)
     owner = os.getuid() or 1234

@@ -1,6 +1,6 @@
 """From the bytes of a question to the bytes of its answer; no socket and no clock.
 
-dnspython parses and composes. That takes a hundred times as long as looking an answer up, so answers are kept until
+dnspython parses and composes. That takes far longer than looking an answer up, so answers are kept until
 their service changes. Each use rotates the records, since most clients take the first one.
 """
 

@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from kvserver.supervisor import tell_ready
 from recipes.client.client import Client
 from recipes.client.keys import to_text
-from recipes.ctl.core.exits import EXIT_INVALID_INPUT, CommandError
+from recipes.ctl.core.exits import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.serving import on_hangup, when_reachable
 from recipes.ctl.sidecar.template.installing import InstallError, content_of, install
 from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
 from recipes.ctl.sidecar.template.targets import TargetFile, groups_of
 from recipes.ctl.sidecar.view import Selection, SteadyView
-from recipes.errors import DeadlineExceededError
+from recipes.errors import ClientError, DeadlineExceededError
 
 URGENT_SECONDS = 0.2
 """After an outage changes wait only so long, for those that other watches bring of the same moment."""
@@ -63,19 +63,26 @@ class FileKeeper:
         self._changes = Debouncer(self._flags.seconds("wait"), self._flags.seconds("max-wait"))
         self._view = SteadyView(client, lambda _, is_late: self._changes.note(is_urgent=is_late))
         self._read_in_round: dict[Selection, Mapping[str, bytes]] = {}
+        self._was_refused = False
         try:
             self._renderers = {target: FileRenderer(target, self._read, invocation.environ) for target in targets}
         except RenderError as error:
             raise CommandError(EXIT_INVALID_INPUT, str(error)) from None
 
     async def follow(self) -> None:
-        """Write the files at once, after changes, and at SIGHUP, until cancelled."""
+        """Write the files at once, after changes, and at SIGHUP, until cancelled.
+
+        Raises:
+            CommandError: the servers refused a read before all files were written once. No change would ever follow.
+        """
         is_ready = False
         on_hangup(lambda: self._changes.note(is_urgent=True))
         while True:
             if await when_reachable(self.update) and not is_ready:
                 is_ready = True
                 tell_ready()
+            if self._was_refused and not is_ready:
+                raise CommandError(EXIT_ERROR, None)
             await self._changes.wait()
 
     async def update(self) -> bool:
@@ -85,6 +92,7 @@ class FileKeeper:
             ClientError: no server answers for what a template reads for the first time.
         """
         self._read_in_round = {}
+        self._was_refused = False
         is_current = True
         for group in self._groups:
             updating = self._loop.run_in_executor(None, self._update, group)
@@ -107,7 +115,11 @@ class FileKeeper:
     def _read(self, selection: Selection) -> Mapping[str, bytes]:
         if selection not in self._read_in_round:
             reading = asyncio.run_coroutine_threadsafe(self._view.read(selection), self._loop)
-            self._read_in_round[selection] = reading.result()
+            try:
+                self._read_in_round[selection] = reading.result()
+            except ClientError:
+                self._was_refused = True
+                raise
         return self._read_in_round[selection]
 
     def _update(self, group: Sequence[TargetFile]) -> bool:
