@@ -36,6 +36,7 @@ NAMESPACES_MAX = 30
 """Namespaces that a page names."""
 
 REASON_CHARS_MAX = 200
+"""What the overview shows of why a configuration was refused."""
 
 
 def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:

@@ -5,7 +5,6 @@ A page is a function from the one to the other, a change is one too. They know n
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -15,7 +14,6 @@ from recipes.client.client import Client
 from recipes.client.keys import to_bytes
 from recipes.console.addresses import Argument, Query, address
 from recipes.console.monitor import Monitor
-from recipes.console.wording import when
 
 if TYPE_CHECKING:
     from recipes.console.visitors import Visitor
@@ -108,10 +106,6 @@ class Visit:
     def below(self, prefix: str) -> Follow:
         """Return what to watch for keys of the recipes with this prefix."""
         return Follow(to_bytes(self.namespace + prefix))
-
-    def ago(self, revision: int) -> str:
-        """Return in words when a revision was written, as far as the console was there to see."""
-        return when(self.monitor.timeline.when(revision), time.time())
 
     def link(self, path: str, **arguments: Argument) -> str:
         """Return the address of a page in the same namespace."""

@@ -1,13 +1,13 @@
 """The keys of all recipes in all namespaces, sorted by what they belong to. Pure; time arrives as an argument.
 
-Of items, messages and documents only the keys are kept. The store keeps no times, and recipes write none, so each key
-has the moment at which it was first seen here.
+Of items, messages and documents only the keys are kept. Recipes write no times, so each key has the moment at
+which it was first seen: here, or by a member that keeps times.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
@@ -25,7 +25,7 @@ EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}
 """For how long these are remembered after their last key: a service whose instances all died leaves none."""
 
 
-class Sighting(NamedTuple):
+class KnownKey(NamedTuple):
     """A key.
 
     Attributes:
@@ -54,7 +54,7 @@ class Resource:
     kind: RecipeKind
     namespace: str
     name: str
-    parts: defaultdict[str, dict[str, Sighting]] = field(default_factory=lambda: defaultdict(dict))
+    parts: defaultdict[str, dict[str, KnownKey]] = field(default_factory=lambda: defaultdict(dict))
     released_at: float = 0.0
 
     @property
@@ -98,7 +98,7 @@ class Catalog:
             self._resources[role.kind][role.namespace, role.name] = resource
         keys = resource.parts[role.part]
         known = keys.get(role.rest)
-        keys[role.rest] = Sighting(kv.create_revision, now if known is None else known.at, text)
+        keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text)
 
     def delete(self, role: KeyRole, now: float) -> None:
         """Take note of a key that went."""
@@ -111,8 +111,15 @@ class Catalog:
         if not keys and role.kind not in EMPTY_SECONDS and resource.is_empty:
             del self._resources[role.kind][role.namespace, role.name]
 
-    def replace(self, listing: Iterable[kv_pb2.KeyValue], now: float) -> None:
-        """Take a listing for all that there is. Keys that were known keep their age."""
+    def replace(self, listing: Iterable[kv_pb2.KeyValue], now: float, written: Mapping[int, float]) -> None:
+        """Take a listing for all that there is. Keys that were known keep their age.
+
+        Args:
+            listing: The keys.
+            now: The present moment.
+            written: By when revisions were written, as far as that is known. It tells nothing of a lock: its holder's
+                key is from when that began to wait.
+        """
         in_order = sorted(listing, key=attrgetter("create_revision"))
         listed = {role: kv for kv in in_order if (role := role_of(to_text(kv.key))) is not None}
         for resource in [one for kind in RecipeKind for one in self.all(kind)]:
@@ -122,7 +129,7 @@ class Catalog:
                     if role not in listed or listed[role].create_revision != known.revision:
                         self.delete(role, now)
         for role, kv in listed.items():
-            self.put(role, kv, now)
+            self.put(role, kv, now if role.kind is RecipeKind.LOCK else written.get(kv.create_revision, now))
 
     def forget(self, now: float) -> None:
         """Drop what has been empty for long."""

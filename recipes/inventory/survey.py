@@ -15,8 +15,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from kvserver.errors import Code
+from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from kvserver.proto.times_pb2 import LocateRequest
 from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.keys import to_text
@@ -109,13 +111,12 @@ class Survey(WatchSink):
     async def _follow(self) -> None:
         self._error = None
         self._ranges = await self._readable_ranges()
-        listings = [await list_recipe_keys(self._client, span) for span in self._ranges]
-        self.catalog.replace((kv for found, _ in listings for kv in found), time.time())
+        revisions = await self._list()
         self._changed = {*self.refused, *self._find_disputed()}
         await self._read_refusals()
         with ExitStack() as stack:
             watches = self._client._core.watches
-            for span, (_, revision) in zip(self._ranges, listings, strict=True):
+            for span, revision in zip(self._ranges, revisions, strict=True):
                 watches.saw_listing(revision, None)
                 stack.callback(watches.add(WatchSpec(*span, progress=True), self, start_revision=revision + 1).close)
             self.problem = ""
@@ -127,6 +128,14 @@ class Survey(WatchSink):
                 self._wake.clear()
                 await self._catch_up()
                 await asyncio.sleep(REREAD_SECONDS)
+
+    async def _list(self) -> list[int]:
+        """Fill the catalog; return the revision at which each range was listed."""
+        listings = [await list_recipe_keys(self._client, span) for span in self._ranges]
+        keys = [kv for found, _ in listings for kv in found]
+        written = await _written_by(self._client, sorted({kv.create_revision for kv in keys}))
+        self.catalog.replace(keys, time.time(), written)
+        return [revision for _, revision in listings]
 
     async def _catch_up(self) -> None:
         """Do what the watch asks for."""
@@ -225,6 +234,23 @@ async def list_recipe_keys(
     return list(found.values()), revision
 
 
+async def _written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
+    """Return by when revisions were written, on this machine's clock; nothing where the servers keep no times."""
+    found = {}
+    for start in range(0, len(revisions), LOCATED_REVISIONS_MAX):
+        some = revisions[start : start + LOCATED_REVISIONS_MAX]
+        try:
+            answer = await client.rpc.locate(LocateRequest(revisions=some))
+        except ClientError as error:  # genuine etcd, or a proxy that passes only its calls
+            logger.debug("ages count from now on: %s", error)
+            break
+        ahead = time.time() - answer.present.unix_ms / 1000
+        for revision, bracket in zip(some, answer.of_revisions, strict=True):
+            if bracket.HasField("later"):
+                found[revision] = bracket.later.unix_ms / 1000 + ahead
+    return found
+
+
 def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:
     """Yield reads of these ranges, as many at a time as a txn may have."""
     for start in range(0, len(spans), GETS_MAX):
@@ -258,17 +284,12 @@ def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
 
 async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     """Return who refuses what a configuration is now; None if nobody does, or if it may not be read."""
-    document, staged, fields = [
-        await _newest_revision(client, read)
-        for read in (
-            Get(key, keys_only=True),
-            Get(f"{key}@staged", keys_only=True),
-            Get(f"{key}/", prefix=True, keys_only=True, sort_by="mod", descending=True, limit=1),
-        )
-    ]
+    document = await _newest_revision(client, Get(key, keys_only=True))
+    staged = await _newest_revision(client, Get(f"{key}@staged", keys_only=True))
+    fields = 0 if document else await _newest_revision(client, Get(f"{key}/", prefix=True, keys_only=True))
     told = [read_refusal(key, item) for item in await _if_permitted(client, Get(refusals_prefix(key), prefix=True))]
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
-    return RefusedConfiguration(bool(fields and not document), current) if current else None
+    return RefusedConfiguration(bool(fields), current) if current else None
 
 
 async def _newest_revision(client: Client, read: Get) -> int:

@@ -10,7 +10,7 @@ from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_l
 from recipes._undo.plan import Fate, Reversal, plan_for_loss
 from recipes._undo.writing import UndoWriter
 from recipes.console.addresses import RequestError
-from recipes.console.pages.keys import written_when
+from recipes.console.ages import written_when
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import many, readable
 from recipes.errors import ClientError, CompactedError

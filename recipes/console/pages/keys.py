@@ -8,12 +8,11 @@ from collections.abc import Sequence
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes._undo.moments import times_of
 from recipes.client.auth import Permission
 from recipes.client.client import Client
 from recipes.console import difference, values
+from recipes.console.ages import written_when
 from recipes.console.pages.users import own_permissions
-from recipes.console.timeline import Span
 from recipes.console.versions import Version, read_versions
 from recipes.console.visit import Follow, Page, Visit
 from recipes.console.wording import readable
@@ -123,14 +122,6 @@ async def _read_key(visit: Visit, key: bytes) -> dict[str, object]:
     else:
         details["old"], details["new"] = _newest_two(versions.found)
     return details
-
-
-async def written_when(visit: Visit, revisions: Sequence[int]) -> dict[int, Span | None]:
-    """Return when revisions were written: as the member says, or where it keeps no times, as the console saw it."""
-    spans = {revision: visit.monitor.timeline.when(revision) for revision in revisions}
-    for revision, bracket in (await times_of(visit.kv, revisions)).items():
-        spans[revision] = Span(bracket.earlier.unix_ms / 1000 or None, bracket.later.unix_ms / 1000)
-    return spans
 
 
 def _glimpses(key: bytes, versions: Sequence[Version]) -> dict[int, str]:

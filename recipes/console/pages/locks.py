@@ -14,6 +14,7 @@ from recipes.client.client import Client
 from recipes.client.keys import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get
 from recipes.console.addresses import RequestError
+from recipes.console.ages import ages
 from recipes.console.confirmation import ask
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import readable
@@ -63,7 +64,8 @@ async def show(visit: Visit) -> Page:
     name = visit.query.text("lock")
     if name:
         (held,) = await _held(visit.recipes, await queues(visit.recipes, f"{name}/")) or [Held(name, "lock", (), ())]
-        return Page("lock.html", name, {"held": held}, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
+        asked = await ages(visit, (one.token for one in (*held.holders, *held.waiters)))
+        return Page("lock.html", name, {"held": held, "ages": asked}, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
     found = await _find(visit)
     unknown = visit.visitor.leased_queues(visit.recipes).unknown
     sought = visit.query.text("find")

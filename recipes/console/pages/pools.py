@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from recipes.console.ages import ages
 from recipes.console.applications import elsewhere
 from recipes.console.visit import Page, Visit
 from recipes.inventory.layout import RecipeKind
@@ -21,6 +22,7 @@ async def show(visit: Visit) -> Page:
     details = {
         "pool": pool,
         "counts": await read_counts(client, name),
+        "ages": await ages(visit, (job.fencing_token for job in pool.jobs)),
         "by_worker": {worker: [job for job in pool.jobs if job.worker == worker] for worker in pool.workers},
     }
     return Page("pool.html", name, details, (visit.below(f"work/{name}/"), visit.below(f"{ROOT}{name}/")), every=5.0)

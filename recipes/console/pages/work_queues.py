@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from recipes.console import values
+from recipes.console.ages import ages
 from recipes.console.applications import elsewhere
 from recipes.console.confirmation import ask
 from recipes.console.visit import Done, Page, Visit
@@ -33,6 +34,7 @@ async def show(visit: Visit) -> Page:
         "counts": counts,
         "dead": [(item, values.brief(item.value)) for item in dead],
         "claimed": claimed,
+        "ages": await ages(visit, (claim.revision for claim in claimed)),
         "lives": await lives_of(visit.recipes, (claim.lease_id for claim in claimed)),
     }
     return Page("queue.html", name, details, (visit.below(f"{ROOT}{name}/"),), every=5.0)

@@ -60,7 +60,7 @@ async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str
 
     catalog = Catalog()
     keys, _ = await list_recipe_keys(client, kinds=(kind,))
-    catalog.replace(keys, 0.0)
+    catalog.replace(keys, 0.0, {})
     counts = catalog.namespaces(kind, name)
     if to_text(client.namespace) in counts:
         return []

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
@@ -29,7 +31,7 @@ from recipes import (
     Topic,
     Work,
 )
-from recipes.console.timeline import Span, Timeline
+from recipes.console.server import Console
 from recipes.inventory.services import instances
 from tests.recipes.console.people import Person
 
@@ -96,21 +98,21 @@ async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: Per
 
 
 async def test_what_is_in_work_does_not_wait_and_says_since_when(
-    kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
+    kv: Client, look: Open, console: Console, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = Work(kv, "thumbnails")
     await work.submit("cat.png")
     await work.queue.put("tomorrow.png", delay=86_400)
     async with work.worker("ada", ttl=600) as ada:
         job = await ada.next(timeout=SECONDS)
-        spans = {job.fencing_token: Span(time.time() - 7200, time.time() - 7198)}
-        monkeypatch.setattr(Timeline, "when", lambda self, revision: spans.get(revision))
+        await console._visitors.anybody.monitor.look_again()
+        monkeypatch.setattr("recipes.console.ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
         page = await look("/queues", queue="thumbnails")
         assert "0 waiting, 1 for later, 1 in work" in page
-        assert f"{job.id} 2 h ago" in page
+        assert re.search(f"{job.id} (more than )?2 h ago", page)
         assert "thumbnails 0 1 1 0" in await look("/queues")
         await job.report(0.5)
-        assert f"ada {job.id} 2 h ago 50%" in await look("/work", pool="thumbnails")
+        assert re.search(f"ada {job.id} (more than )?2 h ago 50%", await look("/work", pool="thumbnails"))
 
 
 async def test_services(kv: Client, look: Open) -> None:

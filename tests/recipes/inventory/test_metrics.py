@@ -16,6 +16,7 @@ from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry,
 from recipes.console.applications import application_concerns
 from recipes.inventory.metrics import RecipeCollector
 from recipes.inventory.survey import Survey
+from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.asyncio
@@ -141,6 +142,16 @@ async def test_what_was_there_before_is_listed(kv: Client, endpoint: str, namesp
         assert exported.values("lock_contenders", name=f"{namespace}db") == [1]
         assert exported.values("service_instances", state="draining") == [1]
         assert exported.values("queue_items", prefix=f"{namespace}\\xff/", state="waiting") == [1]
+
+
+async def test_on_kvserver_items_are_older_than_the_survey(node: EmbeddedNode, namespace: str) -> None:
+    async with node.client(namespace=namespace) as kv, asyncio.timeout(SECONDS):
+        await Queue(kv, "mail").put("to ada")
+        while True:
+            began = time.time()
+            async with exporting(node.endpoint, namespace) as exported:
+                if exported.values("queue_oldest_waiting_seconds")[0] - HOUR > time.time() - began + 0.1:
+                    break
 
 
 async def test_timetables(kv: Client, exported: Exported, namespace: str) -> None:
