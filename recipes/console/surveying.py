@@ -12,7 +12,7 @@ from recipes.inventory.survey import Survey
 IDLE_SECONDS = 600.0
 """So long after the last look it ends."""
 
-FIRST_SECONDS = 1.0
+FIRST_SECONDS = 0.5
 """How long a page waits for the listing; then it says that it is not complete yet."""
 
 

@@ -13,12 +13,10 @@ from collections.abc import Sequence
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
 from recipes.client.clock import now
-from recipes.client.keys import to_text
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
 from recipes.console.options import Options
 from recipes.console.surveying import SurveyOnDemand
-from recipes.inventory.locks import LeasedQueues
 
 IDLE_SECONDS_MAX = 12 * 3600.0
 """After so long without a request a visitor has to sign in again."""
@@ -45,14 +43,6 @@ class Visitor:
         self.survey = SurveyOnDemand(self.client, user)
         self.refusal = refusal
         self.seen_at = now()
-        self._queues: dict[str, LeasedQueues] = {}
-
-    def leased_queues(self, client: Client) -> LeasedQueues:
-        """Return what is known of locks in a client's namespace."""
-        name = to_text(client.namespace)
-        if name not in self._queues:
-            self._queues[name] = LeasedQueues(client)
-        return self._queues[name]
 
     @property
     def may_write(self) -> bool:
@@ -61,7 +51,7 @@ class Visitor:
 
     async def close(self) -> None:
         """Hang up."""
-        await asyncio.gather(self.survey.close(), *(queues.close() for queues in self._queues.values()))
+        await self.survey.close()
         await asyncio.gather(self.client.close(), self.monitor.close())
 
 

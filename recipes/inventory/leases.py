@@ -1,4 +1,4 @@
-"""How long leases live, and which keys they keep."""
+"""How long leases live."""
 
 from __future__ import annotations
 
@@ -20,22 +20,20 @@ class LeaseLife:
     Attributes:
         left: Seconds until it ends if nobody renews it, 0 when it has ended.
         granted: Seconds for which each renewal is good.
-        keys: The keys that it keeps, with their namespace; empty when they were not asked for.
     """
 
     left: int
     granted: int
-    keys: tuple[bytes, ...] = ()
 
 
-async def lives_of(client: Client, leases: Iterable[int], *, with_keys: bool = False) -> dict[int, LeaseLife]:
+async def lives_of(client: Client, leases: Iterable[int]) -> dict[int, LeaseLife]:
     """Return how long leases live, by id; 0, which stands for no lease, is left out."""
     limit = asyncio.Semaphore(AT_ONCE)
     ids = [lease for lease in dict.fromkeys(leases) if lease]
 
     async def ask(lease: int) -> LeaseLife:
         async with limit:
-            answer = await client.rpc.lease.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=with_keys))
-        return LeaseLife(max(0, answer.TTL), answer.grantedTTL, tuple(answer.keys))
+            answer = await client.rpc.lease.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease))
+        return LeaseLife(max(0, answer.TTL), answer.grantedTTL)
 
     return dict(zip(ids, await asyncio.gather(*map(ask, ids)), strict=True))

@@ -7,16 +7,14 @@ What tells a lock from an election is only what people call it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.client.clock import now
-from recipes.client.keys import to_bytes, to_text
+from recipes.client.keys import to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.inventory.leases import AT_ONCE, LeaseLife, lives_of
+from recipes.inventory.leases import LeaseLife, lives_of
 
 GETS_MAX = 100
 """Keys read with one txn, below its limit of 128 operations."""
@@ -62,70 +60,6 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
     """
     name, slash, last = key.rpartition(b"/")
     return name if slash and last.partition(b"-")[0] == b"%x" % lease else None
-
-
-class LeasedQueues:
-    """All queues, found by their leases: quick among any number of other keys.
-
-    The keys of a lease are asked for once, and again after a while, since a session may hold several things one after
-    the other. So looking again costs little. The first look at thousands of leases goes on in the background.
-
-    Args:
-        client: The client; queues are below its namespace.
-
-    Attributes:
-        unknown: How many leases are still to be asked for their keys.
-    """
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self._keys: dict[int, tuple[float, tuple[bytes, ...]]] = {}
-        self._looking: asyncio.Task[None] | None = None
-        self.unknown = 0
-
-    async def names(self, *, trusted_seconds: float = 0.0, seconds: float | None = None) -> dict[str, list[bytes]]:
-        """Return the keys of contenders, by what they want.
-
-        Args:
-            trusted_seconds: For how long the keys of a lease count as known.
-            seconds: Return after so long with what is known by then; :attr:`unknown` tells how much is missing.
-        """
-        if self._looking is None:
-            self._looking = asyncio.get_running_loop().create_task(self._look(trusted_seconds))
-        looking = self._looking
-        await asyncio.wait((looking,), timeout=seconds)
-        if looking.done():
-            self._looking = None
-            looking.result()
-        namespace = self._client.namespace
-        queues: dict[str, list[bytes]] = {}
-        for lease, (_, keys) in self._keys.items():
-            for key in keys:
-                name = queue_of(key, lease)
-                if name is not None and name.startswith(namespace):
-                    queues.setdefault(to_text(name[len(namespace) :]), []).append(key[len(namespace) :])
-        return queues
-
-    async def _look(self, trusted_seconds: float) -> None:
-        leases = await self._client.leases()
-        old = now() - trusted_seconds
-        self._keys = {lease: self._keys[lease] for lease in leases if lease in self._keys}
-        asked = [lease for lease in leases if lease not in self._keys or self._keys[lease][0] <= old]
-        try:
-            for start in range(0, len(asked), AT_ONCE):
-                self.unknown = sum(lease not in self._keys for lease in asked[start:])
-                began = now()
-                lives = await lives_of(self._client, asked[start : start + AT_ONCE], with_keys=True)
-                self._keys |= {lease: (now(), life.keys) for lease, life in lives.items()}
-                await asyncio.sleep(now() - began)  # half of the time belongs to everybody else
-        finally:
-            self.unknown = 0
-
-    async def close(self) -> None:
-        """Stop looking."""
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.wait((self._looking,))
 
 
 async def queues(client: Client, prefix: str = "") -> list[Queue]:

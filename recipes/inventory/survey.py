@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
@@ -23,8 +23,8 @@ from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.keys import to_text
 from recipes.client.listing import list_range
-from recipes.client.txn import Get
-from recipes.client.types import KeyValue
+from recipes.client.safe_writes import shielded
+from recipes.client.types import KeyValue, RangeResult
 from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
 from recipes.errors import ClientError, CompactedError
@@ -95,10 +95,15 @@ class Survey(WatchSink):
                 await self._follow()
             except ClientError as error:
                 logger.info("what recipes keep is listed anew: %s", error)
-                self.problem = error.message
+                self._error, self.problem = error, error.message
                 if not isinstance(error, CompactedError):
                     self.tried.set()
             await backoff.pause()
+
+    def check(self) -> None:
+        """Raise what ended the last listing or watch, unless a new one runs."""
+        if self._error is not None:
+            raise self._error.with_traceback(None)
 
     async def check_access(self) -> None:
         """Ask whether all that is followed may still be read: a watch goes on when its user loses the right.
@@ -109,11 +114,11 @@ class Survey(WatchSink):
         await _check_access(self._client, self._ranges)
 
     async def _follow(self) -> None:
-        self._error = None
         self._ranges = await self._readable_ranges()
         revisions = await self._list()
         self._changed = {*self.refused, *self._find_disputed()}
         await self._read_refusals()
+        self._error = None
         with ExitStack() as stack:
             watches = self._client._core.watches
             for span, revision in zip(self._ranges, revisions, strict=True):
@@ -139,8 +144,7 @@ class Survey(WatchSink):
 
     async def _catch_up(self) -> None:
         """Do what the watch asks for."""
-        if self._error is not None:
-            raise self._error
+        self.check()
         await self._read_refusals()
         self.catalog.forget(time.time())
 
@@ -229,7 +233,7 @@ async def list_recipe_keys(
 
     found, revision = await list_range(client.rpc, *span, only_keys=is_wanted)
     for reads in _batches([(key, b"") for key in records], revision):
-        answer = await client.rpc.kv.txn(rpc_pb2.TxnRequest(success=reads), read_only=True)
+        answer = await _read(client, rpc_pb2.TxnRequest(success=reads))
         found.update((kv.key, kv) for one in answer.responses for kv in one.response_range.kvs)
     return list(found.values()), revision
 
@@ -249,6 +253,15 @@ async def _written_by(client: Client, revisions: Sequence[int]) -> dict[int, flo
             if bracket.HasField("later"):
                 found[revision] = bracket.later.unix_ms / 1000 + ahead
     return found
+
+
+async def _read(client: Client, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
+    """Return the answer to a txn of reads, which is not cancelled with its caller: etcd 3.5.1 dies of that."""
+
+    async def ask() -> rpc_pb2.TxnResponse:
+        return await client.rpc.kv.txn(request, read_only=True)
+
+    return await shielded(ask())
 
 
 def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:
@@ -284,21 +297,22 @@ def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
 
 async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     """Return who refuses what a configuration is now; None if nobody does, or if it may not be read."""
-    document = await _newest_revision(client, Get(key, keys_only=True))
-    staged = await _newest_revision(client, Get(f"{key}@staged", keys_only=True))
-    fields = 0 if document else await _newest_revision(client, Get(f"{key}/", prefix=True, keys_only=True))
-    told = [read_refusal(key, item) for item in await _if_permitted(client, Get(refusals_prefix(key), prefix=True))]
+    document = await _newest_revision(client, key)
+    staged = await _newest_revision(client, f"{key}@staged")
+    fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)
+    told = [read_refusal(key, item) for item in await _if_permitted(client.range(refusals_prefix(key), prefix=True))]
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
     return RefusedConfiguration(bool(fields), current) if current else None
 
 
-async def _newest_revision(client: Client, read: Get) -> int:
-    return max((item.mod_revision for item in await _if_permitted(client, read)), default=0)
+async def _newest_revision(client: Client, key: str, *, prefix: bool = False) -> int:
+    found = await _if_permitted(client.range(key, prefix=prefix, keys_only=True))
+    return max((item.mod_revision for item in found), default=0)
 
 
-async def _if_permitted(client: Client, read: Get) -> list[KeyValue]:
+async def _if_permitted(read: Awaitable[RangeResult]) -> list[KeyValue]:
     try:
-        return list((await client.txn(then=[read])).range(0))
+        return list(await read)
     except ClientError as error:
         if error.code != Code.PERMISSION_DENIED:
             raise

@@ -1,7 +1,7 @@
 """Locks, elections, semaphores and read-write locks: who holds, and who waits.
 
-They are found by their leases, however many other keys there are. What recipes use inside, such as the queue of
-consumers that wait for work, is left out: it shows on the pages of those recipes.
+The visitor's survey knows their keys. What recipes use inside, such as the queue of consumers that wait for work, is
+left out: it shows on the pages of those recipes.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kvserver.errors import Code
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get
@@ -18,19 +17,12 @@ from recipes.console.ages import ages
 from recipes.console.confirmation import ask
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import readable
-from recipes.errors import ClientError
+from recipes.inventory.catalog import Catalog
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.locks import Contender, Queue, queues, read_queues
 from recipes.rwlock import holding
 
-INSIDE = ("partitions/", "queues/", "once/")
-"""Roots of recipes that use queues of contenders inside."""
-
 ROWS_MAX = 100
-TRUSTED_SECONDS = 30.0
-"""For how long the keys of a lease count as known. Most locks have a session of their own, and show at once."""
-
-FIRST_SECONDS = 0.1
-"""After so long the page shows what was found by then, and then the rest as it comes."""
 
 LOOK_SECONDS = 2.0
 """How often it is looked for new ones."""
@@ -66,8 +58,9 @@ async def show(visit: Visit) -> Page:
         (held,) = await _held(visit.recipes, await queues(visit.recipes, f"{name}/")) or [Held(name, "lock", (), ())]
         asked = await ages(visit, (one.token for one in (*held.holders, *held.waiters)))
         return Page("lock.html", name, {"held": held, "ages": asked}, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
-    found = await _find(visit)
-    unknown = visit.visitor.leased_queues(visit.recipes).unknown
+    survey = await visit.visitor.survey.current()
+    survey.check()
+    found = _find(survey.catalog, visit.namespace)
     sought = visit.query.text("find")
     names = sorted(base for base in found if sought in base)
     start = visit.query.number("from")
@@ -81,31 +74,20 @@ async def show(visit: Visit) -> Page:
         "start": start,
         "sought": sought,
         "any": bool(found),
-        "unknown": unknown,
+        "is_looking": not survey.tried.is_set(),
     }
     follows = tuple(visit.below(f"{held.name}/") for held in shown[:FOLLOWED_MAX])
-    return Page("locks.html", "Locks", details, follows, every=FIRST_SECONDS if unknown else LOOK_SECONDS)
+    return Page("locks.html", "Locks", details, follows, every=LOOK_SECONDS)
 
 
-async def _find(visit: Visit) -> dict[str, list[bytes]]:
-    """Return the keys of all contenders, by the name of what they want."""
-    client = visit.recipes
-    try:
-        leased = visit.visitor.leased_queues(client)
-        found = await leased.names(trusted_seconds=TRUSTED_SECONDS, seconds=FIRST_SECONDS)
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        raise RequestError(
-            "To find locks one has to see all leases, which is for users with the role root. "
-            "A single one can be opened by its name.",
-            403,
-        ) from None
-    named: dict[str, list[bytes]] = {}
-    for name, keys in found.items():
-        if not name.startswith(INSIDE):
-            named.setdefault(_base(name)[0], []).extend(keys)
-    return named
+def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
+    """Return the keys of all contenders in a namespace, by the name of what they want."""
+    found = {}
+    for lock in catalog.all(RecipeKind.LOCK):
+        if lock.name.startswith(namespace):
+            name = lock.name.removeprefix(namespace)
+            found[name] = [to_bytes(f"{name}/{rest}") for rest in lock.parts["contenders"]]
+    return found
 
 
 def _base(name: str) -> tuple[str, str]:
