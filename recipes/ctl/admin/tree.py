@@ -48,7 +48,7 @@ $ kvctl console --endpoints 10.0.0.5:2379 --listen 0.0.0.0:8379 --cert-file web.
 
 _METRICS_LONG = """Queues, consumer groups, services, locks, timetables and configurations of all namespaces, or
 of one. The keys are listed once and then watched, so a scrape asks the cluster nothing.
-Ages count from the start of this command at most.
+The ages of locks, and on etcd all ages, count from the start of this command at most.
 
 $ kvctl metrics --listen 127.0.0.1:9379"""
 
