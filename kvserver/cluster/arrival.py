@@ -225,9 +225,10 @@ class Arrival:
         if "removed" in answer:
             self._begin_anew(home.record.content)
             return
+        authority = fingerprint(answer["files"]) if needs_certificates else ""
+        if not (config.has_own_peer_certificate or self._token.fits(authority)):
+            raise ConfigError(f"--token-file={config.token_file} names another authority than the one at {url}")
         if needs_certificates:
-            if not self._token.fits(fingerprint(answer["files"])):
-                raise ConfigError(f"--token-file={config.token_file} names another authority than the one at {url}")
             home.write(only(answer["files"], (*PUBLIC, *MACHINE_CERTIFICATES)))
             home.drop_keys()  # only now: the cluster has shown that it has them
         is_plain = terms["plain_clients"] and not needs_certificates

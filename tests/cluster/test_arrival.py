@@ -13,9 +13,11 @@ import pytest
 from kvserver import limits
 from kvserver.cluster import addresses, home
 from kvserver.cluster.authorities import SAVED, read_files
+from kvserver.cluster.channel import call
+from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
 from kvserver.config.joining import founders_expected
-from kvserver.errors import ConfigError, DataDirError
+from kvserver.errors import ConfigError, DataDirError, KvError
 from kvserver.security.issuing import is_certificate_of, public_key_of, replace_file
 from kvserver.server import Server
 from tests.cluster.machines import JoiningProcess, Machines
@@ -164,3 +166,20 @@ async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: P
             pass
         with pytest.raises(ConfigError, match="start as before without --join"):
             await Server(config).start()
+
+
+@pytest.mark.asyncio
+async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        m1, spare = machines["m1"], machines.add("spare")
+        async with Server(config_of(m1)):
+            token = JoinToken(0, "a" * 64)
+            request = {"ask": "add token", "verifier": token.verifier().encode(), "alone": False}
+            url = f"https://{m1.peer_address}"
+            with pytest.raises(KvError, match="a join token does not allow"):
+                await call(url, JoinToken.read(machines.token_file), request)
+            await call(url, home.Home(m1.data_dir).operator_token(), request)
+            machines.token_file.write_text(token.text())
+            with pytest.raises(ConfigError, match="names another authority"):
+                await Server(config_of(spare)).start()
+        assert not list(spare.home.glob("*.crt"))
