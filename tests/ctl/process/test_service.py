@@ -110,8 +110,8 @@ async def test_a_tcp_check_follows_something_that_runs_elsewhere(endpoint: str, 
 
 
 async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, tmp_path: Path) -> None:
-    check = (f"--check=test ! -e {tmp_path}/hang || sleep 200", "--check-interval=300ms", "--check-failures=1")
-    async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", *check) as register:
+    check = (f"--check=test ! -e {tmp_path}/hang || sleep 200", "--check-interval=600ms", "--check-timeout=200ms")
+    async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", "--check-failures=1", *check) as register:
         await registered(kv, "up")
         (tmp_path / "hang").touch()
         await complaint(register, "no answer in")
