@@ -13,6 +13,7 @@ from recipes.testing import FaultProxy, compact
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
 from tests.recipes.lock_costs import Costs
+from tests.support.platforms import needs_fork
 
 pytestmark = pytest.mark.asyncio
 
@@ -172,6 +173,7 @@ print(ids.next(), flush=True)
 """
 
 
+@needs_fork
 async def test_forked_children_do_not_hand_out_their_parents_numbers(kv: Client, endpoint: str, namespace: str) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE

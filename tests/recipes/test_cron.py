@@ -18,6 +18,7 @@ from recipes.cron.begun_runs import BegunRuns
 from recipes.cron.schedule import CronExpression, Every
 from recipes.inventory.timetables import runs
 from tests.recipes.conftest import Connect
+from tests.support.platforms import needs_fork
 
 SECONDS = 30
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -383,6 +384,7 @@ for child in children:
 
 
 @pytest.mark.asyncio
+@needs_fork
 async def test_forked_children_take_each_time_once(endpoint: str, namespace: str) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-W", "ignore", "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE

@@ -22,6 +22,7 @@ from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
+from tests.support.platforms import needs_signals
 
 pytestmark = pytest.mark.asyncio
 
@@ -212,6 +213,7 @@ async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) 
     assert await at_every_await(make, check, moment=moment, unless_done=resign) >= 2
 
 
+@needs_signals
 async def test_together_with_etcdctl_elect(kv: Client, endpoint: str, namespace: str, etcdctl: str) -> None:
     before = in_use(await kv.leases())
     ours = await Election(kv, NAME).campaign("ours")

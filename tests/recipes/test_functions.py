@@ -94,12 +94,12 @@ async def test_the_workers_cancellation_is_no_failure(timeout: float | None) -> 
 @pytest.mark.parametrize("wrapped", [False, True])
 async def test_an_exit_by_a_signal_still_ends_the_worker(wrapped: bool) -> None:
     leave = partial(lambda number, frame: sys.exit()) if wrapped else lambda *_: sys.exit()
-    before = signal.signal(signal.SIGUSR1, leave)
+    before = signal.signal(signal.SIGTERM, leave)
     try:
         with pytest.raises(SystemExit):
-            await Handler(signal.raise_signal)(signal.SIGUSR1)
+            await Handler(signal.raise_signal)(signal.SIGTERM)
     finally:
-        signal.signal(signal.SIGUSR1, before)
+        signal.signal(signal.SIGTERM, before)
 
 
 async def test_the_limit_holds_for_a_handler_whose_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:

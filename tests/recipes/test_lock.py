@@ -19,6 +19,7 @@ from recipes._parts import contender
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
+from tests.support.platforms import needs_signals
 
 pytestmark = pytest.mark.asyncio
 
@@ -353,6 +354,7 @@ async def test_a_guard_holds_in_another_namespace_of_the_store(kv: Client) -> No
 # interop
 
 
+@needs_signals
 async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
     kv: Client, endpoint: str, namespace: str, etcdctl: str
 ) -> None:

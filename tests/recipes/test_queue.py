@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import signal
 import subprocess
 import sys
 import time
@@ -257,7 +256,7 @@ async def test_a_killed_consumer_loses_its_job_to_another(kv: Client, endpoint: 
     assert (await process.stdout.readline()).decode().strip() == item_id
     async with queue.consumer() as jobs:
         assert await jobs.try_claim() is None
-        process.send_signal(signal.SIGKILL)
+        process.kill()
         await process.wait()
         job = await jobs.claim(timeout=SECONDS)
         assert (job.id, job.tries) == (item_id, 2)

@@ -14,6 +14,7 @@ from recipes.client.clock import now
 from recipes.ratelimiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
 from recipes.testing import EmbeddedNode
 from tests.recipes.conftest import Connect
+from tests.support.platforms import needs_fork
 
 SECONDS = 30
 LIMIT = 100.0
@@ -215,6 +216,7 @@ for child in children:
 
 
 @pytest.mark.asyncio
+@needs_fork
 async def test_forked_children_count_as_processes(endpoint: str, namespace: str) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE

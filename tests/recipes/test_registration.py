@@ -14,6 +14,7 @@ from recipes import Client, ClientError, Discovery, NoInstanceError, Registratio
 from recipes._parts import mirror
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import Connect
+from tests.support.platforms import needs_fork
 
 pytestmark = pytest.mark.asyncio
 
@@ -174,6 +175,7 @@ FORK = textwrap.dedent(
 )
 
 
+@needs_fork
 async def test_a_forked_child_has_no_part_in_its_parents_record(endpoint: str, namespace: str) -> None:
     arguments = [sys.executable, "-W", "ignore", "-c", FORK, endpoint, namespace]
     process = await asyncio.create_subprocess_exec(*arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -26,6 +26,7 @@ from recipes.formats import FormatName, Native
 from recipes.instance import Instance
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session, pause_session
 from tests.recipes.conftest import Connect
+from tests.support.platforms import WINDOWS
 
 pytestmark = pytest.mark.asyncio
 
@@ -380,7 +381,7 @@ async def test_a_view_opens_from_its_file_while_no_server_can_be_reached(
             Registry(kv).discover("s", cache=cache) as view,
         ):
             assert view.pick().address == "old:1"
-        assert stat.S_IMODE(cache.stat().st_mode) == 0o600
+        assert WINDOWS or stat.S_IMODE(cache.stat().st_mode) == 0o600
         proxy.cut()
         async with Client(proxy.endpoint, namespace=namespace, timeout=0.5) as kv:
             with pytest.raises(ClientError):

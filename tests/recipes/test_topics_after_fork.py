@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from recipes import Client
+from tests.support.platforms import needs_fork
 
 pytestmark = [pytest.mark.processes, pytest.mark.asyncio]
 
@@ -69,6 +70,7 @@ with asyncio.Runner() as runner:
 """
 
 
+@needs_fork
 async def test_the_child_is_told_and_the_parent_goes_on(kv: Client, endpoint: str, namespace: str) -> None:
     done = await asyncio.create_subprocess_exec(sys.executable, "-c", PROGRAM, endpoint, namespace)
     assert await asyncio.wait_for(done.wait(), 100) == 0

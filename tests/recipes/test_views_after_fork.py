@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.platforms import needs_fork
+
 BLOCKING = """
 import os, sys, threading
 from dataclasses import dataclass
@@ -140,6 +142,7 @@ print("done")
 
 
 @pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
+@needs_fork
 def test_in_a_forked_child_views_follow_anew_and_watches_say_so(
     endpoint: str, namespace: str, program: str, tmp_path: os.PathLike[str]
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -37,6 +38,8 @@ def checkout(commit: str, *packages: str) -> Path:
     directory = CACHE / "-".join((commit, *wanted))
     if directory.exists():
         return directory
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
     done = subprocess.run(["git", "archive", commit, *wanted], cwd=ROOT, capture_output=True, check=False)
     if done.returncode:
         pytest.skip(f"no commit {commit}: {done.stderr.decode().strip()}")

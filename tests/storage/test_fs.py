@@ -13,6 +13,7 @@ import pytest
 from kvserver.errors import DataDirError
 from kvserver.storage import FileSystem, OsFileSystem
 from kvserver.storage import fs as fs_module
+from tests.support.platforms import WINDOWS, needs_file_modes, not_on_windows
 from tests.support.simfs import SimFileSystem
 
 
@@ -65,12 +66,14 @@ def test_both_file_systems_answer_alike(place: tuple[FileSystem, str]) -> None:
     assert fs.listdir(directory) == ["two"]
     assert reader.pread(100, 2) == b"HELLO"
     fs.unlink(f"{directory}/two")
-    with pytest.raises(FileNotFoundError):
-        fs.unlink(f"{directory}/two")
-    assert fs.listdir(directory) == []
+    assert WINDOWS or fs.listdir(directory) == []  # there the name may stay until the file is closed
+    assert reader.pread(100, 2) == b"HELLO"
     for opened in (file, reader):
         opened.close()
         opened.close()
+    with pytest.raises(FileNotFoundError):
+        fs.unlink(f"{directory}/two")
+    assert fs.listdir(directory) == []
     lock = fs.lock(f"{root}/lock")
     with pytest.raises(DataDirError, match="in use by"):
         fs.lock(f"{root}/lock")
@@ -91,6 +94,7 @@ def test_somebody_else_may_make_the_directory_meanwhile(tmp_path: Path, monkeypa
     assert os.path.isdir(f"{tmp_path}/cluster/member")
 
 
+@needs_file_modes
 def test_directories_are_0700_and_files_0600_whatever_the_umask(tmp_path: Path) -> None:
     fs = OsFileSystem()
     old = os.umask(0)
@@ -123,6 +127,7 @@ def test_a_second_process_is_told_who_holds_the_data_directory(tmp_path: Path) -
     OsFileSystem().lock(path).release()  # the process that ended gave it up
 
 
+@not_on_windows("has no pwritev")
 def test_a_system_without_durable_writes_in_one_call_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import errno
 

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from recipes.testing import EmbeddedNode
+from tests.support.platforms import needs_fork
 
 pytestmark = pytest.mark.processes
 
@@ -66,6 +67,7 @@ print("parent done", flush=True)
 """
 
 
+@needs_fork
 def test_a_forked_child_begins_anew_and_disturbs_nobody() -> None:
     with EmbeddedNode() as node:
         done = subprocess.run(

@@ -10,6 +10,7 @@ import pytest
 
 from recipes import ForkedError
 from recipes.client.forking import Origin, once_forgotten, tell_after_fork
+from tests.support.platforms import needs_fork
 
 
 def in_child(check: Callable[[], None]) -> None:
@@ -32,6 +33,7 @@ def in_child(check: Callable[[], None]) -> None:
     assert not failure, failure
 
 
+@needs_fork
 def test_an_origin_tells_what_is_the_parents() -> None:
     origin = Origin()
     assert not origin.is_parent
@@ -53,6 +55,7 @@ def test_an_origin_tells_what_is_the_parents() -> None:
     origin.check("the watch")
 
 
+@needs_fork
 def test_everything_forgets_the_parent_before_anything_resumes() -> None:
     happened: list[str] = []
 

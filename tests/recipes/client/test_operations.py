@@ -15,6 +15,7 @@ from recipes import Client, ClientError, UnavailableError
 from recipes.client.maintenance import DIGEST_BYTES
 from tests.recipes.conftest import not_through_proxy
 from tests.support.etcd import ETCDUTL, GenuineEtcd
+from tests.support.platforms import WINDOWS
 from tests.support.processes import refusing_port
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
@@ -77,7 +78,7 @@ def check_snapshot(path: Path, size: int) -> None:
     content = path.read_bytes()
     assert len(content) == size
     assert hashlib.sha256(content[:-DIGEST_BYTES]).digest() == content[-DIGEST_BYTES:]
-    assert path.stat().st_mode & 0o077 == 0
+    assert WINDOWS or path.stat().st_mode & 0o077 == 0
     assert [found.name for found in path.parent.iterdir()] == [path.name]
     subprocess.run([ETCDUTL, "snapshot", "status", str(path)], check=True, capture_output=True, timeout=60)
 

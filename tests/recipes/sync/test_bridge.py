@@ -17,6 +17,7 @@ import pytest
 from recipes.sync import Client, Lock, Registry, Session, SessionState, threads
 from recipes.sync.bridge import run, telling, working
 from recipes.sync.callbacks import THREADS_MAX
+from tests.support.platforms import needs_signals
 from tests.support.processes import NodeProcess
 
 SECONDS = 60
@@ -163,6 +164,7 @@ time.sleep(60)
 
 @pytest.mark.processes
 @pytest.mark.parametrize("call", ["kv.put('k', 'v')", "Lock(kv, 'jobs', ttl=60).acquire()"])
+@needs_signals
 def test_ctrl_c_ends_a_call_while_the_servers_are_silent(call: str) -> None:
     with NodeProcess() as node:
         command = [sys.executable, "-c", INTERRUPTED.format(call=call), node.endpoint]

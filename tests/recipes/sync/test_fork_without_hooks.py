@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from recipes.sync import Client
+from tests.support.platforms import needs_fork
 
 SCRIPT = """
 import asyncio, ctypes, os, signal, sys, threading, types
@@ -67,6 +68,7 @@ for work in (nothing, threads, follow, in_asyncio):
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="calls fork() of the C library")
+@needs_fork
 def test_children_work_and_end_and_leave_the_parent_alone(client: Client) -> None:
     by_name = f"localhost:{client.endpoints[0].port}"  # looking it up takes a thread
     command = [

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from recipes.sync import Client
+from tests.support.platforms import needs_fork
 
 pytestmark = pytest.mark.processes
 
@@ -58,6 +59,7 @@ print("parent")
 """
 
 
+@needs_fork
 def test_what_is_held_stays_with_the_parent(client: Client, endpoint: str) -> None:
     arguments = [SCRIPT, endpoint, client.namespace.decode()]
     done = subprocess.run([sys.executable, "-c", *arguments], capture_output=True, text=True, timeout=60, check=False)

@@ -13,6 +13,7 @@ from subprocess import PIPE
 import pytest
 
 from recipes.sync import Client, Lock, Queue, Topic
+from tests.support.platforms import needs_fork, needs_signals
 
 pytestmark = pytest.mark.processes
 
@@ -40,6 +41,7 @@ if "waiting" in sys.argv:
 
 
 @pytest.mark.parametrize("where", INTERRUPTED)
+@needs_signals
 def test_ctrl_c_leaves_nothing_behind(client: Client, endpoint: str, where: str) -> None:
     before = set(client.leases())
     arguments = [SCRIPT.format(action=INTERRUPTED[where]), endpoint, client.namespace.decode(), where]
@@ -86,6 +88,7 @@ queue.run(send, concurrency=2)
 
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
+@needs_signals
 def test_a_worker_that_is_stopped_finishes_what_is_under_way(
     client: Client, endpoint: str, stop: signal.Signals
 ) -> None:
@@ -129,6 +132,7 @@ billing.run(charge)
 
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
+@needs_signals
 def test_a_member_of_a_group_that_is_stopped_finishes_what_is_under_way(
     client: Client, endpoint: str, stop: signal.Signals
 ) -> None:
@@ -172,6 +176,7 @@ with Partitioner(kv, "billing", partitions=3, ttl=600) as partitioner:
 
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
+@needs_signals
 def test_a_signal_ends_the_work_on_partitions(client: Client, endpoint: str, stop: signal.Signals) -> None:
     arguments = [PARTITIONS, endpoint, client.namespace.decode()]
     with subprocess.Popen([sys.executable, "-c", *arguments], stdout=PIPE, stderr=PIPE, text=True) as process:
@@ -228,6 +233,7 @@ print("parent")
 """
 
 
+@needs_fork
 def test_what_a_consumer_holds_belongs_to_the_process_that_claimed_it(client: Client, endpoint: str) -> None:
     arguments = [INHERITED, endpoint, client.namespace.decode()]
     done = subprocess.run([sys.executable, "-c", *arguments], capture_output=True, text=True, timeout=60, check=False)
@@ -298,6 +304,7 @@ session.close()
 """
 
 
+@needs_fork
 def test_prefork_servers(client: Client, endpoint: str) -> None:
     """From 3.12 on Python itself warns of every fork of a process that has threads."""
     quiet = "ignore:This process:DeprecationWarning"
@@ -330,7 +337,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", [pytest.param("fork", marks=needs_fork), "spawn"])
 def test_a_child_of_multiprocessing_that_ends_gives_up_its_lock(
     client: Client, endpoint: str, method: str, tmp_path: Path
 ) -> None:

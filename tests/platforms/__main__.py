@@ -1,0 +1,54 @@
+"""``python -m tests.platforms newest|windows [--short | pytest's arguments]``: run tests on another Python."""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+
+from tests.platforms import pythons
+
+PYTHONS = {"newest": pythons.newest, "windows": pythons.windows}
+
+_PARALLEL = ["-n", "3", "--dist", "loadfile"]
+
+WHOLE = {
+    "newest": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage", "tests/wire"],
+    "windows": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage"],
+}
+
+SHORT = {
+    "newest": [*WHOLE["newest"]],
+    "windows": ["tests/platforms", "tests/storage/test_fs.py"],
+}
+"""What continuous integration has time for."""
+
+
+def main() -> int:
+    """Return pytest's exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tests.platforms", description=__doc__, allow_abbrev=False)
+    parser.add_argument("python", choices=PYTHONS)
+    parser.add_argument("--short", action="store_true", help="only what continuous integration runs")
+    options, arguments = parser.parse_known_args()
+    try:
+        python = PYTHONS[options.python]()
+    except pythons.SetupError as error:
+        sys.exit(str(error))
+    if options.short:
+        arguments = [*SHORT[options.python], *arguments]
+    # Through pipes: under Wine, Python does not start with a file of the host as its output.
+    with subprocess.Popen(
+        [*python.command, "-m", "pytest", "-q", *(arguments or WHOLE[options.python])],
+        cwd=pythons.ROOT,
+        env=python.environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    ) as tests:
+        for line in tests.stdout:
+            print(line.decode(errors="replace").rstrip(), flush=True)
+    return tests.returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

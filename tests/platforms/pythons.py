@@ -1,0 +1,114 @@
+"""Makes the other Pythons in the user's cache directory: interpreters by micromamba, their packages by uv."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests import CACHE
+
+ROOT = Path(__file__).resolve().parents[2]
+
+NEWEST_VERSION = "3.14"
+WINDOWS_VERSION = "3.11"
+
+_LINKER = "x86_64-w64-mingw32-ld"
+
+
+class SetupError(Exception):
+    """A Python cannot be made; the text says what is missing, or what failed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interpreter:
+    """How to start a Python in which this checkout is installed."""
+
+    command: tuple[str, ...]
+    environment: Mapping[str, str]
+
+
+def newest() -> Interpreter:
+    """Return the newest Python that the project supports."""
+    home = CACHE / f"python-{NEWEST_VERSION}"
+    _make_once(home, lambda: _fetch(home / "base", NEWEST_VERSION))
+    python = home / "base" / "bin" / "python"
+    _install(f"--python={python}")
+    return Interpreter((str(python),), os.environ)
+
+
+def windows() -> Interpreter:
+    """Return a virtual environment of Python for Windows, run by Wine."""
+    _require("wine", "Debian's packages wine and wine64")
+    home = CACHE / f"python-{WINDOWS_VERSION}-windows"
+    environment = {
+        **os.environ,
+        "WINEPREFIX": str(home / "prefix"),
+        "WINEDEBUG": "-all",
+        "WINEDLLOVERRIDES": "ucrtbase=b;mscoree,mshtml,winemenubuilder.exe=",  # Wine's C library; no .NET, no menus
+        "PYTHONPYCACHEPREFIX": f"Z:{home / 'compiled'}",
+    }
+
+    def make() -> None:
+        _fetch(home / "base", WINDOWS_VERSION, "--platform=win-64")
+        _run("wine", "winecfg", "-v", "win10", environment=environment)
+        _add_random_library(home / "prefix" / "drive_c" / "windows" / "system32")
+        _run(
+            "wine",
+            home / "base" / "python.exe",
+            "-m",
+            "venv",
+            "--without-pip",
+            f"Z:{home / 'venv'}",
+            environment=environment,
+        )
+
+    _make_once(home, make)
+    packages = home / "venv" / "Lib" / "site-packages"
+    _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}")
+    return Interpreter(("wine", str(home / "venv" / "Scripts" / "python.exe")), environment)
+
+
+def _add_random_library(system: Path) -> None:
+    """Give Wine 8 the random bytes that extensions written in Rust import, by forwarding to the older call."""
+    library = system / "bcryptprimitives.dll"
+    if library.exists():
+        return
+    _require(_LINKER, "Debian's package binutils-mingw-w64-x86-64")
+    exports = library.with_suffix(".def")
+    exports.write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+    _run(_LINKER, "--shared", "--entry=0", "-o", library, exports)
+
+
+def _make_once(home: Path, make: Callable[[], None]) -> None:
+    """Fill a directory unless that was done; what an interrupted attempt left is removed."""
+    done = home / "complete"
+    if not done.exists():
+        shutil.rmtree(home, ignore_errors=True)
+        home.mkdir(parents=True)
+        make()
+        done.touch()
+
+
+def _fetch(prefix: Path, version: str, *options: str) -> None:
+    _require("micromamba", "it as its manual says")
+    _run("micromamba", "create", "--yes", "--channel=conda-forge", f"--prefix={prefix}", *options, f"python={version}")
+
+
+def _install(*where: str) -> None:
+    _run(sys.executable, "-m", "uv", "pip", "install", *where, "--editable", f"{ROOT}[dev]")
+
+
+def _require(program: str, source: str) -> None:
+    if shutil.which(program) is None:
+        raise SetupError(f"{program} is missing: install {source}")
+
+
+def _run(*command: str | Path, environment: Mapping[str, str] | None = None) -> None:
+    done = subprocess.run(command, env=environment, input="", capture_output=True, errors="replace", check=False)
+    if done.returncode:
+        raise SetupError(f"{' '.join(map(str, command))} ended with {done.returncode}:\n{done.stdout}{done.stderr}")
