@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack, closing
 from typing import Any, TypeVar
 
 if sys.platform == "win32":
@@ -29,15 +30,19 @@ def run_server_loop(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
-def on_stop_signals(stop: Callable[[signal.Signals], object]) -> None:
-    """Have the running loop, until it ends, call ``stop`` for SIGINT, SIGTERM and Ctrl-Break; main thread only."""
+def on_stop_signals(stop: Callable[[signal.Signals], object]) -> Callable[[], None]:
+    """Have the running loop call ``stop`` for SIGINT, SIGTERM and Ctrl-Break; only in the main thread.
+
+    Returns:
+        A function that gives the signals back, as the end of the loop does too.
+    """
     loop = asyncio.get_running_loop()
+    taken = ExitStack()
     if sys.platform == "win32":
-        asked = windows.NamedEvent(_STOP_EVENT.format(pid=os.getpid()))
-        before = {
-            number: signal.signal(number, lambda value, _: loop.call_soon_threadsafe(stop, signal.Signals(value)))
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
-        }
+        asked = taken.enter_context(closing(windows.NamedEvent(_STOP_EVENT.format(pid=os.getpid()))))
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK):
+            before = signal.signal(number, lambda value, _: loop.call_soon_threadsafe(stop, signal.Signals(value)))
+            taken.callback(signal.signal, number, before)
 
         async def poll() -> None:
             while True:  # neither the event nor a signal ends a wait in select()
@@ -45,15 +50,14 @@ def on_stop_signals(stop: Callable[[signal.Signals], object]) -> None:
                 if asked.take():
                     loop.call_soon(stop, signal.SIGTERM)
 
-        def restore(_: object) -> None:
-            asked.close()
-            for number, handler in before.items():
-                signal.signal(number, handler)
-
-        loop.create_task(poll()).add_done_callback(restore)
+        polling = loop.create_task(poll())
+        polling.add_done_callback(lambda _: taken.close())
+        taken.callback(polling.cancel)
     else:
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stop, number)
+            taken.callback(loop.remove_signal_handler, number)
+    return taken.close
 
 
 def child_options(program: str, environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
@@ -67,8 +71,7 @@ def child_options(program: str, environment: Mapping[str, str] = os.environ) -> 
     if sys.platform == "win32":
         options["creationflags"] = subprocess.CREATE_NEW_PROCESS_GROUP
         if program == sys.executable and sys.prefix != sys.base_prefix:
-            # The python.exe of a virtual environment only starts the real one, whose id nobody would know.
-            options["executable"] = getattr(sys, "_base_executable", program)
+            options["executable"] = windows.real_python()  # whose id is needed to stop or pause it
             options["env"]["__PYVENV_LAUNCHER__"] = program
     else:
         options["start_new_session"] = True

@@ -22,6 +22,12 @@ _CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
 _INVALID_HANDLE_VALUE = HANDLE(-1).value
 _EVENT_MODIFY_STATE = 0x2
 _PROCESS_SUSPEND_RESUME = 0x800
+_PROCESS_DUP_HANDLE = 0x40
+_PROCESS_SET_QUOTA_AND_TERMINATE = 0x101
+_CURRENT_PROCESS = -1
+_DUPLICATE_SAME_ACCESS = 0x2
+_JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
+_ERROR_LOCK_VIOLATION = 33
 _WAIT_OBJECT_0 = 0
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -37,11 +43,18 @@ def _declare(function: Any, result: type, *arguments: type) -> Callable[..., int
 _close_handle = _declare(_kernel.CloseHandle, BOOL, HANDLE)
 _create_file = _declare(_kernel.CreateFileW, HANDLE, LPCWSTR, DWORD, DWORD, LPVOID, DWORD, DWORD, HANDLE)
 _set_end_of_file = _declare(_kernel.SetEndOfFile, BOOL, HANDLE)
+_lock_file = _declare(_kernel.LockFile, BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD)
 _create_event = _declare(_kernel.CreateEventW, HANDLE, LPVOID, BOOL, BOOL, LPCWSTR)
 _open_event = _declare(_kernel.OpenEventW, HANDLE, DWORD, BOOL, LPCWSTR)
 _set_event = _declare(_kernel.SetEvent, BOOL, HANDLE)
 _wait = _declare(_kernel.WaitForSingleObject, DWORD, HANDLE, DWORD)
 _open_process = _declare(_kernel.OpenProcess, HANDLE, DWORD, BOOL, DWORD)
+_duplicate = _declare(_kernel.DuplicateHandle, BOOL, HANDLE, HANDLE, HANDLE, LPVOID, DWORD, BOOL, DWORD)
+_create_job = _declare(_kernel.CreateJobObjectW, HANDLE, LPVOID, LPCWSTR)
+_assign_to_job = _declare(_kernel.AssignProcessToJobObject, BOOL, HANDLE, HANDLE)
+_query_job = _declare(_kernel.QueryInformationJobObject, BOOL, HANDLE, DWORD, LPVOID, DWORD, LPVOID)
+_set_job = _declare(_kernel.SetInformationJobObject, BOOL, HANDLE, DWORD, LPVOID, DWORD)
+_terminate_job = _declare(_kernel.TerminateJobObject, BOOL, HANDLE, DWORD)
 _suspend_process = _declare(_native.NtSuspendProcess, LONG, HANDLE)
 _resume_process = _declare(_native.NtResumeProcess, LONG, HANDLE)
 _error_of_status = _declare(_native.RtlNtStatusToDosError, DWORD, LONG)
@@ -64,6 +77,12 @@ def _closing(handle: int) -> Iterator[int]:
         _close_handle(handle)
 
 
+def real_python() -> str:
+    """Return the interpreter itself: the python.exe of a virtual environment only starts it, as another process."""
+    home: str | None = getattr(sys, "_home", None)
+    return os.path.join(home, os.path.basename(sys.executable)) if home else sys.executable
+
+
 def open_shared(path: str, flags: int) -> int:
     """Return the descriptor of a file that can be renamed and removed while it is open.
 
@@ -80,6 +99,14 @@ def open_shared(path: str, flags: int) -> int:
 def end_file_at_cursor(fd: int) -> None:
     """Cut or extend a file. Unlike ``os.ftruncate`` it writes no zeros, though the new bytes read as such."""
     _checked(_set_end_of_file(msvcrt.get_osfhandle(fd)))
+
+
+def try_lock_byte(fd: int, offset: int) -> bool:
+    """Lock one byte of a file until that is closed; return False if somebody else has."""
+    locked = _lock_file(msvcrt.get_osfhandle(fd), offset, 0, 1, 0)
+    if not locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
+        return False
+    return bool(_checked(locked))
 
 
 class NamedEvent:
@@ -109,3 +136,67 @@ def set_suspended(pid: int, suspended: bool) -> None:
         status = (_suspend_process if suspended else _resume_process)(process)
     if status < 0:
         raise ctypes.WinError(_error_of_status(status))
+
+
+def share_descriptor(fd: int, pid: int) -> int:
+    """Return a handle by which another process can use an open file."""
+    theirs = HANDLE()
+    with _closing(_open_process(_PROCESS_DUP_HANDLE, False, pid)) as process:
+        ours = msvcrt.get_osfhandle(fd)
+        _checked(_duplicate(_CURRENT_PROCESS, ours, process, ctypes.byref(theirs), 0, False, _DUPLICATE_SAME_ACCESS))
+    return theirs.value or 0
+
+
+class _JobLimits(ctypes.Structure):
+    """``JOBOBJECT_EXTENDED_LIMIT_INFORMATION``."""
+
+    KIND = 9
+    _fields_ = (
+        ("times", ctypes.c_int64 * 2),
+        ("flags", DWORD),
+        ("working_set", ctypes.c_size_t * 2),
+        ("processes", DWORD),
+        ("affinity", ctypes.c_size_t),
+        ("priorities", DWORD * 2),
+        ("io", ctypes.c_uint64 * 6),
+        ("memory", ctypes.c_size_t * 4),
+    )
+
+
+class _JobAccounting(ctypes.Structure):
+    """``JOBOBJECT_BASIC_ACCOUNTING_INFORMATION``."""
+
+    KIND = 1
+    _fields_ = (("times", ctypes.c_int64 * 4), ("totals", DWORD * 2), ("active", DWORD), ("terminated", DWORD))
+
+
+class JobObject:
+    """Processes with all their descendants. They are killed when this process ends, unless they were released."""
+
+    def __init__(self) -> None:
+        self._handle = _checked(_create_job(None, None))
+        self._limit(_JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)
+
+    def add(self, pid: int) -> None:
+        """Take in a process, and the children that it starts from now on."""
+        with _closing(_open_process(_PROCESS_SET_QUOTA_AND_TERMINATE, False, pid)) as process:
+            _checked(_assign_to_job(self._handle, process))
+
+    def process_count(self) -> int:
+        """Return how many run."""
+        counts = _JobAccounting()
+        _checked(_query_job(self._handle, counts.KIND, ctypes.byref(counts), ctypes.sizeof(counts), None))
+        return int(counts.active)
+
+    def kill(self, status: int) -> None:
+        """End all with an exit status."""
+        _checked(_terminate_job(self._handle, status))
+
+    def release(self) -> None:
+        """Let the processes go on by themselves; the last call."""
+        with _closing(self._handle):
+            self._limit(0)
+
+    def _limit(self, flags: int) -> None:
+        limits = _JobLimits(flags=flags)
+        _checked(_set_job(self._handle, limits.KIND, ctypes.byref(limits), ctypes.sizeof(limits)))

@@ -10,7 +10,6 @@ import sys
 
 assert sys.platform == "win32"
 
-import msvcrt
 import os
 import threading
 from collections.abc import Sequence
@@ -53,13 +52,7 @@ class WindowsFile(OsFile):
             windows.end_file_at_cursor(self._fd)
 
     def try_lock(self) -> bool:
-        with self._cursor:
-            os.lseek(self._fd, _LOCKED_BYTE, os.SEEK_SET)
-            try:
-                msvcrt.locking(self._fd, msvcrt.LK_NBLCK, 1)
-            except PermissionError:
-                return False
-            return True
+        return windows.try_lock_byte(self._fd, _LOCKED_BYTE)
 
 
 class WindowsFileSystem(OsFileSystem):

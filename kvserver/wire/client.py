@@ -404,7 +404,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._dirty = True
-        self.receive(data)
+        self.receive(bytes(data))  # Python 3.11 on Windows gives a bytearray; bytes are not copied
         if self._greeted_future is not None and (self.greeted or self.closing):
             greeted, self._greeted_future = self._greeted_future, None
             if not greeted.done():

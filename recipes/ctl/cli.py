@@ -66,7 +66,7 @@ def main(
     if argv is None:
         # All is flushed and nothing is left to do: taking the interpreter apart would cost more than a get does, and
         # would trip over the thread that reads the orders of an interactive watch.
-        os._exit(code)
+        os._exit(code if code < 2**31 else code - 2**32)  # the codes of programs on Windows are unsigned
     return code
 
 

@@ -109,9 +109,9 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     on_stop_signals(lambda _: stop.set())
-    if invocation.flags.on("attached"):
-        threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
     async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
+        if invocation.flags.on("attached"):
+            threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
         invocation.line(f"The console is at {console.url} (Ctrl-C ends it)")
         invocation.stdout.flush()
         if invocation.flags.on("open") and _has_display():

@@ -8,7 +8,7 @@ from recipes.ctl.core.arguments import seconds_of
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.process.posix import WatchdogLink
+from recipes.ctl.process.system import WatchdogLink
 
 
 def run(invocation: Invocation) -> None:

@@ -77,7 +77,7 @@ def _save(invocation: Invocation, client: Client, path: str) -> None:
             version = _receive(client, file, progress)
             file.flush()
             os.fsync(file.fileno())
-        os.rename(part, path)
+        os.replace(part, path)
     except BaseException as error:
         os.unlink(part)
         if isinstance(error, CallError | OSError):

@@ -27,8 +27,8 @@ from recipes.ctl.core.exits import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
 from recipes.ctl.process.child import ProgramStartError
-from recipes.ctl.process.posix import WatchdogLink
 from recipes.ctl.process.supervisor import TOKEN_VARIABLE, StoppedBySignalError, Supervisor, first_of
+from recipes.ctl.process.system import WatchdogLink
 from recipes.errors import ClientError, SessionLostError
 from recipes.session import TTL_SECONDS_MIN, Session
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from recipes.ctl.core.exits import CommandError
 from recipes.ctl.process.messages import Message
-from recipes.ctl.process.posix import shared_time
 from recipes.ctl.process.streams import OutputRelay
+from recipes.ctl.process.system import shared_time
 
 if TYPE_CHECKING:
     from recipes.held import Held

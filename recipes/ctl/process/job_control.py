@@ -1,8 +1,8 @@
-"""kvctl's signals and terminal on POSIX systems: to a shell, kvctl and its programs behave as one job.
+"""kvctl's signals and terminal: to a shell, kvctl and its programs behave as one job.
 
 A program has a process group of its own, and a terminal serves one group. The program gets the terminal at its start if
 that is both its input and its output; otherwise when it asks for it, so a pager behind kvctl keeps working. Whichever
-side then gets Ctrl-C or Ctrl-Z, the other side follows.
+side then gets Ctrl-C or Ctrl-Z, the other side follows. On Windows all share the console, and nothing is lent.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+
+from kvserver.processes import on_stop_signals
 
 RETRY_SECONDS = 0.1
 """The pause before a program may ask again for a terminal that kvctl does not have."""
@@ -33,11 +36,14 @@ class JobControl:
         self._taken: list[int] = []
         self._terminal: int | None = None
         self._borrower = 0  # the group that has the terminal whenever kvctl's job has it
+        self._give_back: Callable[[], None] | None = None
         if threading.current_thread() is not threading.main_thread():
             return
+        self._give_back = on_stop_signals(on_stop)
+        if sys.platform == "win32":
+            return
         others = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
-        self._taken = [signal.SIGINT, signal.SIGTERM]
-        self._taken += [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
+        self._taken = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
         for number in self._taken:
             self._loop.add_signal_handler(number, self._take, number)
         with suppress(OSError):  # there is none
@@ -45,15 +51,15 @@ class JobControl:
 
     def close(self) -> None:
         """Give the signals back."""
+        if self._give_back is not None:
+            self._give_back()
         for number in self._taken:
             self._loop.remove_signal_handler(number)
         if self._terminal is not None:
             os.close(self._terminal)
 
     def _take(self, number: int) -> None:
-        if number in (signal.SIGINT, signal.SIGTERM):
-            self._on_stop(number)
-        elif number == signal.SIGTSTP:
+        if number == signal.SIGTSTP:
             self._suspend(os.getpid(), number)
         else:
             # What a terminal sends is for the group. The others mean "reload" to a server, and would kill its workers.
@@ -63,7 +69,7 @@ class JobControl:
 
     def started(self, pid: int, interactive: bool) -> None:
         """Lend the terminal to a program whose input and output it is."""
-        if interactive:
+        if interactive and self._terminal is not None:
             self._lend(pid)
 
     def suspended(self, pid: int, number: int) -> None:

@@ -251,6 +251,9 @@ class ProcessTree:
             self._ask(self._groups)
         return not self._groups
 
+    def release(self) -> None:
+        """Let the processes that are left outlive the watchdog, which here they do anyway."""
+
     def _send_all(self, number: int) -> None:
         self._groups = {group for group in self._groups if _send(-group, number)}
 

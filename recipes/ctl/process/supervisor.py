@@ -18,8 +18,8 @@ from recipes.ctl.core.programs import descriptor_of
 from recipes.ctl.process.child import EXIT_BY_SIGNAL, EXIT_KVCTL_FAILED, Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.job_control import JobControl
 from recipes.ctl.process.messages import Message
-from recipes.ctl.process.posix import ProcessTree, WatchdogLink
 from recipes.ctl.process.streams import OutputRelay, input_from
+from recipes.ctl.process.system import ProcessTree, WatchdogLink
 
 if TYPE_CHECKING:
     from recipes.held import Held

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 
 from recipes.ctl.process.messages import Message
-from recipes.ctl.process.posix import ProcessTree, SupervisorLink, changed_children, shared_time
+from recipes.ctl.process.system import ProcessTree, SupervisorLink, changed_children, shared_time
 
 NEVER = float("inf")
 
@@ -114,7 +114,7 @@ class Watchdog:
                 if not self._link.is_open:
                     ward.stop(now)
                 if ward.is_over(now):
-                    del self._wards[number]
+                    self._wards.pop(number).tree.release()
                     self._link.report("ended", number, ward.status, ward.expired)
                 else:
                     wake_at = min(wake_at, ward.tick(now))

@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 from recipes.client.clock import now
 from recipes.ctl.core.exits import bad_args
-from recipes.ctl.process.posix import through_shell
 from recipes.ctl.process.supervisor import Supervisor
+from recipes.ctl.process.system import through_shell
 
 logger = logging.getLogger(__name__)
 

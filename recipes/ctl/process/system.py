@@ -1,0 +1,24 @@
+"""The processes of this operating system: ``posix`` or ``windows``, which offer the same names."""
+
+import sys
+
+if sys.platform == "win32":
+    from recipes.ctl.process.windows import (
+        ProcessTree,
+        SupervisorLink,
+        WatchdogLink,
+        changed_children,
+        shared_time,
+        through_shell,
+    )
+else:
+    from recipes.ctl.process.posix import (
+        ProcessTree,
+        SupervisorLink,
+        WatchdogLink,
+        changed_children,
+        shared_time,
+        through_shell,
+    )
+
+__all__ = ["ProcessTree", "SupervisorLink", "WatchdogLink", "changed_children", "shared_time", "through_shell"]
