@@ -13,6 +13,24 @@ from kvserver.wire.server import GrpcServer, RequestHead, Responder, UnaryMethod
 Mood = Literal["answer", "no leader", "hang"]
 
 
+class _AsBytes:
+    """Stands before a protocol, for the default loop of Python 3.11 on Windows, on which no real server runs."""
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self._protocol = protocol
+
+    def data_received(self, data: bytes | bytearray) -> None:
+        self._protocol.data_received(bytes(data))
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._protocol, name)
+
+
+async def listen(grpc: GrpcServer) -> asyncio.Server:
+    """Return a server on a free port of the test's own loop."""
+    return await asyncio.get_running_loop().create_server(lambda: _AsBytes(grpc.protocol()), "127.0.0.1", 0)
+
+
 class FakeMember:
     """A server with Range and Put; every key has its member's name as value."""
 
@@ -46,7 +64,7 @@ class FakeMember:
             connection.fail(stream_id, Code.UNAVAILABLE, "etcdserver: no leader")
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.get_running_loop().create_server(self._grpc.protocol, "127.0.0.1", 0)
+        self._server = await listen(self._grpc)
         return self
 
     async def __aexit__(

@@ -16,6 +16,7 @@ from kvserver.wire.server import GrpcServer
 from recipes import Client, ClientError, OutcomeUnknownError, Session
 from recipes.client.pool import Pool
 from recipes.ctl.cli import main
+from tests.recipes.client.members import listen
 
 pytestmark = pytest.mark.asyncio
 
@@ -36,7 +37,7 @@ async def refusing(code: int, text: str) -> AsyncIterator[str]:
         return Mock(StreamHandler)
 
     grpc = GrpcServer({b"/etcdserverpb." + method: StreamMethod(refuse) for method in METHODS})
-    server = await asyncio.get_running_loop().create_server(grpc.protocol, "127.0.0.1", 0)
+    server = await listen(grpc)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
