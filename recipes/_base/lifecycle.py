@@ -28,6 +28,15 @@ def any_thread(function: Callable[P, T]) -> Callable[P, T]:
     return function
 
 
+async def result_of(task: asyncio.Future[T]) -> T:
+    """Return the result of a task that goes on if the caller is cancelled.
+
+    ``asyncio.shield`` does the same, but in Python 3.14 logs an error for a task that fails after that.
+    """
+    await asyncio.wait({task})
+    return task.result()
+
+
 class Openable:
     """Something that works between :meth:`open` and :meth:`close`; ``async with`` calls both."""
 

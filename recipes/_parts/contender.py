@@ -32,6 +32,7 @@ from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes._base.lifecycle import result_of
 from recipes._parts.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes._parts.leased_key import LeasedKey, WakeSink
 from recipes._parts.turn_rules import Exclusive, Obstacle, newest
@@ -127,7 +128,7 @@ class Contender(LeasedKey):
             return step
         self._writing = task = asyncio.get_running_loop().create_task(step)
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # seen; a cancellation takes precedence
-        return asyncio.shield(task)
+        return result_of(task)
 
     # entering
 

@@ -26,6 +26,7 @@ from collections.abc import Callable
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError
+from recipes._base.lifecycle import result_of
 from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal, wants_login, wants_other_member
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.backoff import pause_seconds
@@ -465,7 +466,7 @@ class Channel:
         if self._authenticating is None or self._authenticating.done():
             self._authenticating = asyncio.ensure_future(self._authenticate_again(connection))
             self._authenticating.add_done_callback(_mark_retrieved)
-        await asyncio.shield(self._authenticating)
+        await result_of(self._authenticating)
 
     async def _authenticate_again(self, connection: GrpcConnection) -> None:
         try:

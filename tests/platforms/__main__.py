@@ -17,9 +17,20 @@ WHOLE = {
     "windows": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage"],
 }
 
+_LONG = [
+    "recipes/console",
+    "recipes/test_beside_released_holders.py",
+    "recipes/test_countdown.py",
+    "recipes/test_ctl*",
+    "recipes/test_exclusion.py",
+    "recipes/test_queue_load.py",
+    "recipes/test_through_proxy.py",
+    "wire/test_foreign_clients.py",
+]
+
 SHORT = {
-    "newest": [*WHOLE["newest"]],
-    "windows": ["tests/platforms", "tests/storage/test_fs.py"],
+    "newest": [*WHOLE["newest"], "-k", "not etcd", *(f"--ignore-glob=tests/{name}" for name in _LONG)],
+    "windows": ["--timeout=300", "tests/platforms", "tests/storage/test_fs.py"],
 }
 """What continuous integration has time for."""
 

@@ -20,7 +20,10 @@ TASKS = 20
 PROGRAM = """
 import asyncio, sys
 from recipes import Client, Lock, Put, Semaphore
-from recipes._parts import contender
+try:
+    from recipes._parts import contender
+except ImportError:  # the earlier release
+    from recipes._base import contender
 
 contender.LOOK_SECONDS = 600  # who is not woken waits for ever
 endpoint, namespace, contest = sys.argv[1:]

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.processes
 
 INTERRUPTED = {
     "waiting": "Lock(kv, 'jobs', ttl=600).acquire()",
-    "holding": "held = Lock(kv, 'mine', ttl=600).acquire(); say(); time.sleep(600)",
-    "in the body": "with Lock(kv, 'mine', ttl=600): say(); time.sleep(600)",
+    "holding": "held = Lock(kv, 'mine', ttl=600).acquire(); say(); idle()",
+    "in the body": "with Lock(kv, 'mine', ttl=600): say(); idle()",
 }
 
 SCRIPT = """
@@ -31,6 +31,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)  # shells have their ba
 
 def say():
     print("ready", flush=True)
+
+def idle():
+    while True:  # a signal that comes just before a sleep does not end it
+        time.sleep(0.1)
 
 kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
 kv.put("started", "")
