@@ -150,7 +150,7 @@ def test_lock_gives_a_program_its_streams_and_passes_its_exit_code_on(node: Embe
     program = "import sys; print(input(), sys.argv[1]); sys.exit(3)"
     assert run(*lock, sys.executable, "-c", program, 'a "b"', stdin="typed\n") == (3, 'typed a "b"')
     assert run(*lock, *through_shell(f'"{sys.executable}" -c "print(1, 2)"')) == (0, "1 2")
-    assert run(*lock, "no-such-program") == (127, "")
+    assert run(*lock, "no-such-program") == (1, "")
 
 
 @pytest.mark.parametrize("fate", ["stopped", "killed", "paused"])

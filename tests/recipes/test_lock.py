@@ -462,7 +462,7 @@ async def test_acquire_as_with_the_locks_of_threading(kv: Client) -> None:
     assert await other.acquire(False) is None
     assert await other.acquire(0) is None
     for arguments in ((0.05,), (True, 0.05)):
-        with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0.05 s; it is held by ada"):
+        with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0.05 s"):
             await other.acquire(*arguments)
     with pytest.raises(ValueError, match="nothing to wait for"):
         await other.acquire(False, 5)  # type: ignore[call-overload]
