@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,7 +17,8 @@ from kvserver.errors import StartupError
 from kvserver.runtime import platform_notices
 from kvserver.server import Server
 from kvserver.storage import OsFileSystem
-from recipes.sync import Client, UnavailableError
+from recipes.ctl.cli import main
+from recipes.sync import Client
 from recipes.testing import EmbeddedNode
 from tests.support.platforms import WINDOWS
 
@@ -36,9 +38,10 @@ class TestWindows:
         with pytest.raises(StartupError, match="Windows"):
             Config.load([flag], {})
 
-    def test_a_client_cannot_use_a_unix_socket(self) -> None:
-        with Client("unix://kv:0", timeout=1) as kv, pytest.raises(UnavailableError, match="not available on Windows"):
-            kv.get("k")
+    def test_kvctl_cannot_use_a_unix_socket(self) -> None:
+        said = io.BytesIO()
+        assert main(["--endpoints=unix://kv:0", "--command-timeout=1s", "get", "k"], io.BytesIO(), said, said, {})
+        assert b"not available on windows" in said.getvalue().lower()
 
     def test_a_server_names_the_loop_that_it_needs(self, tmp_path: Path) -> None:
         server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)))
