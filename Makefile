@@ -51,6 +51,12 @@ test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and o
 	$(BIN)/python -m tests.foreign.build kubernetes
 	$(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
 
+test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.14; needs micromamba
+	$(BIN)/python -m tests.platforms newest
+
+test-windows: $(VENV)/.dev ## recipes, client and storage on Python for Windows; needs micromamba and Wine
+	$(BIN)/python -m tests.platforms windows
+
 test-guides: $(VENV)/.dev ## type every command of the guides on containers with systemd; needs root
 	GUIDES_ALL=1 $(BIN)/python -m pytest -q tests/docs/guides
 
@@ -94,4 +100,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-minimum test-robustness test-kubernetes test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-minimum test-newest test-windows test-robustness test-kubernetes test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
