@@ -14,6 +14,7 @@ from kvserver.node.core import formats, leader_calls
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
 from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket
+from tests.node.test_guarded import Client, do, guard, told
 
 REPLACE_AFTER_SECONDS = 15
 
@@ -22,7 +23,7 @@ class Tended:
     """Three members with a healer each; it is their clock too."""
 
     def __init__(self) -> None:
-        self.cluster, self.leader = running()
+        self.cluster, self.leader = running(cluster_version="3.7.0")
         self.follower, self.victim = self.cluster.followers()
         for shell in self.cluster.members.values():
             for one in self.cluster.members:
@@ -169,6 +170,17 @@ def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
     tended.resize(3)
     tended.wait(2)
     assert tended.voters == {1, 2, 3}
+
+
+def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
+    cluster = tended.cluster
+    guard(cluster, tended.leader)
+    nobody, ann, root = (Client(tended.follower, user) for user in ("", "ann", "root"))
+    report, resize = "/kvserverpb.Healing/Report", "/kvserverpb.Healing/Resize"
+    assert do(cluster, nobody, report, ReportRequest()) == told(errors.UserEmptyError)
+    assert do(cluster, ann, resize, ResizeRequest(size=1)) == told(errors.PermissionDeniedError)
+    assert ReportResponse.FromString(do(cluster, ann, report, ReportRequest())).size == 3
+    assert ReportResponse.FromString(do(cluster, root, resize, ResizeRequest(size=5))).size == 5
 
 
 def test_a_lost_majority_is_told(tended: Tended) -> None:

@@ -47,7 +47,7 @@ class Client:
     def call(self, name: str, request: Message) -> int:
         """Begin a unary call."""
         number = next(self._ids)
-        path = f"/etcdserverpb.{name}".encode()
+        path = (name if name.startswith("/") else f"/etcdserverpb.{name}").encode()
         method = cast("UnaryMethod", self._methods[path])
         head = cast("Any", FakeHead(self._metadata, path=path))
         method.handler(cast("Any", self._conn), number, head, request.SerializeToString())
