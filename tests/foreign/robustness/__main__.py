@@ -24,7 +24,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.jobs < 1:
         parser.error("--jobs must be 1 or more")
-    folder = (options.folder or folder_of_this_code()).resolve()
+    folder = (options.folder or folder_of_this_code() / (options.fault or "all")).resolve()
     print(f"The campaign in {folder} has {len(results_in(folder))} runs so far.", flush=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if options.runs:
