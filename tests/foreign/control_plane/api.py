@@ -66,13 +66,13 @@ class KubernetesApi:
         """Return whether the server says that it is."""
         return self._send("GET", "/readyz")[0] == 200
 
-    def call(self, method: str, path: str, body: object = None) -> Any:
+    def call(self, method: str, path: str, body: object = None, *, missing_ok: bool = False) -> Any:
         """Return the answer to a call, which is repeated while the server fails; a refusal is an AssertionError."""
         for attempt in attempts(f"{method} {path}"):
             status, text = self._send(method, path, body)
             if status < 500 and status != 429:
                 was_done = attempt and (method, status) in {("POST", 409), ("DELETE", 404)}
-                assert status < 300 or was_done, f"{method} {path}: {text}"
+                assert status < 300 or was_done or (missing_ok and status == 404), f"{method} {path}: {text}"
                 break
             self.repeated.append(text.strip())
         return json.loads(text)

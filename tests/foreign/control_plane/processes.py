@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Callable, Sequence
@@ -47,6 +48,7 @@ class ControlPlane:
         self._tool = tool
         self._port = free_port()
         self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._kwok_read_bytes = 0
         authority = TestAuthority(folder)
         self._ca, self._server, self._client = authority.file, authority.server(), authority.client()
         self.api = KubernetesApi(self._port, authority.context(self._client))
@@ -124,6 +126,20 @@ class ControlPlane:
             assert not ended, f"{ended} ended before {what}"
             if is_there():
                 return
+            if KWOK.name in self._running:
+                self._remind_kwok()
+
+    def _remind_kwok(self) -> None:
+        """Touch the pods for which a write of kwok failed, as in an election: unlike a kubelet, it gives up then."""
+        with (self.folder / f"{KWOK.name}.log").open("rb") as log:
+            log.seek(self._kwok_read_bytes)
+            lines = log.read().rpartition(b"\n")[0]
+        self._kwok_read_bytes += len(lines)
+        for namespace, pod, reason in re.findall(r'"pod":"(.*?)/(.*?)".*"err":"(.*)"', lines.decode()):
+            if "not found" not in reason:
+                self.api.repeated.append(f"kwok's failure: {reason.partition(': ')[2]}")
+                touch = {"metadata": {"annotations": {"reminder": str(self._kwok_read_bytes)}}}
+                self.api.call("PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod}", touch, missing_ok=True)
 
     def etcdctl(self, *arguments: str, member: MemberProcess | None = None) -> str:
         """Return what genuine etcdctl prints, of one member or all."""
