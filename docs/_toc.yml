@@ -51,6 +51,7 @@ subtrees:
     entries:
       - file: which-tool
       - file: explanation/guarantees
+      - file: trust
       - file: explanation/sessions-and-fencing
       - file: explanation/speed
   - caption: Reference
