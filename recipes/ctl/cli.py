@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import signal
@@ -52,7 +53,9 @@ def main(
     try:
         code = _run(arguments, streams, system_environ() if environ is None else environ)
         streams[1].flush()
-    except BrokenPipeError:
+    except OSError as error:
+        if not _is_broken_pipe(error):
+            raise
         if stdout is None:
             # Whoever read us is gone; keep the interpreter from complaining when it flushes at its end.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -68,6 +71,13 @@ def main(
         # would trip over the thread that reads the orders of an interactive watch.
         os._exit(code if code < 2**31 else code - 2**32)  # the codes of programs on Windows are unsigned
     return code
+
+
+def _is_broken_pipe(error: OSError) -> bool:
+    """Return whether a write found no reader, which the C library of Windows reports as an invalid argument."""
+    if sys.platform == "win32" and (error.errno, error.winerror, error.filename) == (errno.EINVAL, None, None):
+        return True
+    return isinstance(error, BrokenPipeError)
 
 
 def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], environ: Mapping[str, str]) -> int:

@@ -68,6 +68,7 @@ def windows() -> Interpreter:
         )
 
     _make_once(home, make)
+    environment["WINEDLLOVERRIDES"] += ";mountmgr.sys="  # each stat() would ask it, and take four times as long
     packages = home / "venv" / "Lib" / "site-packages"
     _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}")
     return Interpreter(("wine", str(home / "venv" / "Scripts" / "python.exe")), environment)

@@ -18,6 +18,7 @@ import pytest
 import kvserver
 import recipes
 from kvserver.processes import child_options, set_paused, stop_process, terminate
+from recipes.ctl.cli import EXIT_BY_SIGPIPE
 from recipes.ctl.process.system import through_shell
 from recipes.sync import Client
 from recipes.testing import EmbeddedCluster, EmbeddedNode
@@ -143,6 +144,10 @@ def test_watch_and_elect(node: EmbeddedNode) -> None:
             read_until(watch, "^ada$")
         assert elect.returncode == 0
         read_until(watch, "^DELETE$")
+        watch.stdout.close()  # as "| head" does
+        with Client(node.endpoint, timeout=PATIENCE_SECONDS) as kv:
+            kv.put("boss/unread", "")
+        assert watch.wait(PATIENCE_SECONDS) == EXIT_BY_SIGPIPE
 
 
 def test_lock_gives_a_program_its_streams_and_passes_its_exit_code_on(node: EmbeddedNode) -> None:

@@ -11,6 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from kvserver.processes import child_options, terminate
 from recipes.ctl.cli import main
 from recipes.sync import Client, Queue, Registry
 from recipes.testing import EmbeddedNode
@@ -80,7 +81,7 @@ def test_scrapes_read_no_keys(shop: str) -> None:
         return count
 
     command = [sys.executable, "-m", "recipes.ctl", "metrics", "--endpoints", shop, "--listen=127.0.0.1:0"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **child_options(sys.executable)) as process:
         try:
             assert process.stdout is not None
             url = process.stdout.readline().split()[4]
@@ -91,5 +92,5 @@ def test_scrapes_read_no_keys(shop: str) -> None:
             assert all(ITEMS in fetch(url) for _ in range(50))
             assert reads() - before < 25  # each client reads a key once, to know its store again
         finally:
-            process.terminate()
+            terminate(process)
     assert process.returncode == 0
