@@ -19,6 +19,7 @@ WHOLE = {
 
 _LONG = [
     "recipes/console",
+    "recipes/inventory",
     "recipes/test_beside_released_holders.py",
     "recipes/test_countdown.py",
     "recipes/test_ctl*",

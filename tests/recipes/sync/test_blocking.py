@@ -116,7 +116,7 @@ def test_the_holder_is_a_thread(client: Client) -> None:
         assert first == second
         assert lock.held == first
         with ThreadPoolExecutor(1) as pool, pytest.raises(AcquireTimeoutError, match=f"held by {default_owner()}"):
-            pool.submit(lock.acquire, timeout=0.05).result(SECONDS)
+            pool.submit(lock.acquire, timeout=1).result(SECONDS)
         with pytest.raises(AcquireTimeoutError):
             Lock(client, "jobs", ttl=60).acquire(timeout=0.05)
     assert lock.held is None
