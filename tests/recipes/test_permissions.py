@@ -209,7 +209,7 @@ def test_docstring_examples() -> None:
 
 
 def test_the_reference_names_them() -> None:
-    page = (Path(__file__).parents[2] / "docs/reference/recipes.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/recipes.md").read_text(encoding="utf-8")
     for recipe, keys in permissions.RECIPES.items():
         (row,) = [line for line in page.splitlines() if line.startswith(f"| `{recipe}` |")]
         assert re.findall(r"`([^`]+?)(?:\.\.)?`", row)[1:] == [key.replace("{}", "<name>") for _, key in keys]
