@@ -74,7 +74,7 @@ async def test_a_program_inherits_no_blocked_signals_and_no_descriptors(programs
     await programs.run(["grep", "SigBlk", "/proc/self/status"])
     assert int(out.getvalue().split()[1], 16) == 0
     listed = await programs.run(["ls", "-l", "/proc/self/fd/"], tail_bytes=9999)
-    assert listed.tail.count(b"memfd:stdin") == 1
+    assert listed.tail.count(b"(deleted)") == 1  # its input, a file without a name
     assert (await programs.run(["sh", "-c", "kill -PIPE $$"])).code == 128 + signal.SIGPIPE
 
 
