@@ -99,6 +99,11 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
     if flags.on("help") or not command.run:
         _show_help(stdout, command)
         return EXIT_SUCCESS
+    bare = not words and flags.given.isdisjoint(flag.name for flag in command.flags)
+    if bare and command.bare_is_name and command.parent is not None:
+        if stderr.isatty():
+            _say(stderr, f'"{command.name}" is taken as a name. The command is: {command.use_line}\n')
+        command, words = command.parent, [command.name]
     invocation = Invocation(command, flags, words, arguments, streams, environ)
     try:
         _load(command.run)(invocation)

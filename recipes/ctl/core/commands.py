@@ -29,9 +29,12 @@ class Command:
         children: Subcommands.
         group: The title under which help lists it among its siblings.
         groups: The titles under which help lists its subcommands, in order; none are needed if they have no groups.
+        bare_is_name: Without arguments and own flags, its name is an argument of the command above:
+            ``queue work`` is about the queue "work".
     """
 
     __slots__ = (
+        "bare_is_name",
         "children",
         "flags",
         "group",
@@ -57,7 +60,9 @@ class Command:
         children: Sequence[Command] = (),
         group: str = "",
         groups: Sequence[str] = (),
+        bare_is_name: bool = False,
     ) -> None:
+        self.bare_is_name = bare_is_name
         self.use = use
         self.group = group
         self.groups = tuple(groups)
