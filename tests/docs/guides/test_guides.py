@@ -24,15 +24,15 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-gu
 
 NOT_RUN = {"deploy-a-cluster#with-containers", "run-on-kubernetes"}
 """They need an image registry and Kubernetes; ``tests/test_deployment.py`` checks their files."""
-WITH_PYTHON = {"change-configuration-safely#let-the-command-line-check-first"}
-"""They need the page's program; ``tests/docs/test_tutorials.py`` runs both."""
 
 
 def test_no_commands_are_left_out() -> None:
     guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
-    printed = {name for page in guides for name in sections(page) if blocks(name)}
+    # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
+    names = [name for page in guides for name in sections(page)]
+    printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
     source = "".join(file.read_text() for file in Path(__file__).parent.glob("*.py"))
-    assert printed - set(re.findall(r'follow\("(.*?)"\)', source)) == {INSTALL, *NOT_RUN, *WITH_PYTHON}
+    assert printed - set(re.findall(r'follow\("(.*?)"\)', source)) == {INSTALL, *NOT_RUN}
 
 
 def secure_cluster(reader: Reader) -> None:
