@@ -6,6 +6,7 @@ import asyncio
 import doctest
 import io
 import json
+import os
 import shlex
 import signal
 import time
@@ -23,6 +24,7 @@ from recipes.ctl.recovery import keydiff
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
 from tests.support.etcd import GenuineEtcd, newest
+from tests.support.platforms import not_on_windows
 from tests.support.processes import refusing_port
 
 
@@ -46,7 +48,8 @@ class Folder:
 
     def kvctl(self, line: str, code: int = 0, stdin: io.BytesIO | None = None, screen: io.BytesIO | None = None) -> str:
         screen = screen or io.BytesIO()
-        words = [*shlex.split(line.replace("@", self.prefix)), "--endpoints", self.endpoint, "--command-timeout=60s"]
+        line = line.replace("@", self.prefix).replace(os.sep, "/")  # shlex would drop the backslashes of a path
+        words = [*shlex.split(line), "--endpoints", self.endpoint, "--command-timeout=60s"]
         assert main([*words, "--dial-timeout=60s"], stdin or io.BytesIO(), screen, screen, {}) == code, (
             screen.getvalue()
         )
@@ -205,7 +208,7 @@ def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_
         "empty": b"",
     }.items():
         old.write_bytes(spoiled)
-        assert cause in folder.kvctl(f"undelete @ --from {old} -y", 1).replace(str(old), "")
+        assert cause in folder.kvctl(f"undelete @ --from {old} -y", 1).replace(old.as_posix(), "")
     assert "b" not in folder.state()
 
 
@@ -261,6 +264,7 @@ def test_unclear_orders_are_refused(line: str) -> None:
     )
 
 
+@not_on_windows("cannot change the time zone of a process")
 def test_a_time_that_could_mean_two_is_refused(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(time.tzset)
     evening = datetime(2026, 7, 1, 20, tzinfo=UTC).timestamp()
