@@ -95,6 +95,19 @@ class Delivery:
             self._shard.failed(self.message, reason)
             await self._shard.stored()
 
+    async def reject(self, reason: str = "") -> None:
+        """Put the message aside at once, since another try would not help. Raises what :meth:`failed` does."""
+        if not self._settled:
+            self._settled = True
+            self._shard.failed(self.message, reason, final=True)
+            await self._shard.stored()
+
+    async def release(self) -> None:
+        """Give the message back as if it had never been handed out: the try does not count."""
+        if not self._settled:
+            self._settled = True
+            self._shard.give_back(self.message)
+
     async def __aenter__(self) -> Message:
         return self.message
 
@@ -112,8 +125,7 @@ class Delivery:
             except RecipeError as refused:
                 logger.info("%s", refused)  # the body's error says more
         else:  # cancelled: it neither succeeded nor failed
-            self._settled = True
-            self._shard.give_back(self.message)
+            await self.release()
 
     def __repr__(self) -> str:
         return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"

@@ -339,12 +339,12 @@ class Backlog:
         self._settle(message)
         self._next_behind(message)
 
-    def failed(self, message: Message, reason: str) -> bool:
+    def failed(self, message: Message, reason: str, *, final: bool = False) -> bool:
         """Note that a message failed; return whether to call :meth:`retry` after a pause. If not, it is in
         ``aside``."""
         self._let_go(message)
         tries = self._tries[message.id] = self._tries.get(message.id, 0) + 1
-        if tries >= self._tries_max:
+        if final or tries >= self._tries_max:
             self.aside.append(Aside(message, tries, reason))
             self._next_behind(message)
             return False

@@ -135,14 +135,14 @@ class Shard:
         self._backlog.done(message)
         self._has_changed()
 
-    def failed(self, message: Message, reason: str) -> None:
+    def failed(self, message: Message, reason: str, *, final: bool = False) -> None:
         """Note that a message could not be handled: it comes again after a pause, or is put aside.
 
         Raises:
             SessionLostError: the shard was lost or given up meanwhile.
         """
         self._check(message)
-        if self._backlog.failed(message, reason):
+        if self._backlog.failed(message, reason, final=final):
             pause = min(retry_seconds(self._settings.retry_delay(), self._backlog.tries(message)), RETRY_SECONDS_MAX)
             asyncio.get_running_loop().call_later(pause, self._retry, message)
         self._has_changed()

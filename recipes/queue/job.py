@@ -4,6 +4,7 @@ Each change of a job is one txn under the guard of its claim, so that a consumer
 
     free --(claim)--> claimed --ack--> gone
                       claimed --nack--> free, delayed, or dead after the last try
+                      claimed --reject--> dead
                       claimed --release--> free, and the try does not count
                       claimed --(session lost)--> free; a late ack is refused
 """
@@ -238,13 +239,24 @@ class Job(Held):
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
-        store, place = self._store, self._place
-        tries = Tries(self.tries, error)
-        if self.tries < store.max_tries:
-            await self._settle("given back", [Put(store.tries_key(self.id), tries.encode())], delay=delay)
+        if self.tries < self._store.max_tries:
+            record = Tries(self.tries, error).encode()
+            await self._settle("given back", [Put(self._store.tries_key(self.id), record)], delay=delay)
         else:
-            await self._settle("given back", [Delete(place.key)], kept=store.dead_letter(place, self.value, tries))
-            logger.warning("%s is given up after %d tries: %s", self._what, self.tries, error)
+            await self.reject(error)
+
+    async def reject(self, error: str = "") -> None:
+        """Make the item a dead letter at once, since another try would not help.
+
+        Args:
+            error: What is wrong with it, for people who look.
+
+        Raises:
+            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+        """
+        letter = self._store.dead_letter(self._place, self.value, Tries(self.tries, error))
+        await self._settle("given back", [Delete(self._place.key)], kept=letter)
+        logger.warning("%s is given up after %d tries: %s", self._what, self.tries, error)
 
     async def release(self) -> None:
         """Give the item back as if it had never been handed out: the try does not count.

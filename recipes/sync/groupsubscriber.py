@@ -65,6 +65,14 @@ class Delivery(BlockingProxy):
         """
         run(self._inner.failed(reason))
 
+    def reject(self, reason: str = "") -> None:
+        """Put the message aside at once, since another try would not help. Raises what :meth:`failed` does."""
+        run(self._inner.reject(reason))
+
+    def release(self) -> None:
+        """Give the message back as if it had never been handed out: the try does not count."""
+        run(self._inner.release())
+
     def __enter__(self) -> Message:
         return enter(self._inner)
 

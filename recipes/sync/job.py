@@ -106,6 +106,17 @@ class Job(Held):
         """
         run(self._inner.nack(error, delay=delay))
 
+    def reject(self, error: str = "") -> None:
+        """Make the item a dead letter at once, since another try would not help.
+
+        Args:
+            error: What is wrong with it, for people who look.
+
+        Raises:
+            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+        """
+        run(self._inner.reject(error))
+
     def release(self) -> None:
         """Give the item back as if it had never been handed out: the try does not count.
 
