@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import Flag
+from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
 
 RECIPES = "Recipes: what applications keep in the store"
 
@@ -172,6 +173,7 @@ def recipe_commands() -> tuple[Command, ...]:
             "recipes.ctl.admin.topics:run",
             shared=(_NAMESPACE,),
             children=(
+                *topic_commands(),
                 Command(
                     "dead <topic> <group>",
                     "Lists the messages that a consumer group put aside",
@@ -191,6 +193,13 @@ def recipe_commands() -> tuple[Command, ...]:
             "recipes.ctl.admin.queue:run",
             shared=(_NAMESPACE,),
             children=(
+                *queue_commands(),
+                Command(
+                    "dead <queue>",
+                    "Lists the dead letters of a work queue",
+                    "recipes.ctl.admin.queue:run",
+                    bare_is_name=True,
+                ),
                 Command(
                     "retry <queue> [id...]",
                     "Puts dead letters back into a work queue: those with these ids, or all",

@@ -1,0 +1,68 @@
+"""``queue push`` and ``topics publish``: an argument or the standard input is stored byte for byte."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Awaitable, Callable
+
+import orjson
+
+from recipes._base.arguments import whole_number
+from recipes.client.client import Client
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.arguments import seconds_of
+from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.errors import OutcomeUnknownError
+from recipes.queue import Queue
+from recipes.topic import MESSAGE_BYTES_MAX, Topic
+
+
+def push(invocation: Invocation) -> None:
+    """Put an item, and print its id."""
+    flags, delay = invocation.flags, seconds_of(invocation, "delay")
+    name, value = _name_and_value(invocation)
+
+    async def send(client: Client) -> str:
+        queue = Queue(client, name)
+        return await queue.put(value, priority=flags.number("priority"), delay=delay, id=flags.text("id") or None)
+
+    _send_and_print(invocation, "id", send)
+
+
+def publish(invocation: Invocation) -> None:
+    """Publish a message, and print its offset."""
+    flags, keep = invocation.flags, seconds_of(invocation, "keep")
+    name, value = _name_and_value(invocation)
+
+    async def send(client: Client) -> int:
+        most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
+        topic = Topic(client, name, keep_messages=most or None, keep_seconds=keep or None)
+        return await topic.publish(value, key=flags.text("key") or None, id=flags.text("id") or None)
+
+    _send_and_print(invocation, "offset", send)
+
+
+def _name_and_value(invocation: Invocation) -> tuple[str, bytes]:
+    if len(invocation.words) == 2:
+        value = invocation.args[1]
+    elif len(invocation.words) != 1:
+        raise bad_args(f"give a name and one value: {invocation.command.use_line}")
+    elif not (value := invocation.stdin.read(MESSAGE_BYTES_MAX + 1)):  # the command before the pipe may have failed
+        raise bad_args("standard input is empty; to send an empty value, give '' as an argument")
+    if len(value) > MESSAGE_BYTES_MAX:
+        raise bad_args(f"the value has more than {MESSAGE_BYTES_MAX} bytes; store it elsewhere and send where it is")
+    return invocation.words[0], value
+
+
+def _send_and_print(invocation: Invocation, field: str, send: Callable[[Client], Awaitable[str | int]]) -> None:
+    async def attempt(client: Client) -> str | int:
+        try:
+            return await send(client)
+        except OutcomeUnknownError as error:
+            raise CommandError(
+                EXIT_ERROR, f"{error.message}; to store it once, repeat the command with --id {shlex.quote(error.id)}"
+            ) from None
+
+    result = connected(invocation, attempt)
+    invocation.line(orjson.dumps({field: result}) if invocation.printer().name == "json" else str(result))

@@ -1,0 +1,207 @@
+"""``queue work`` and ``topics consume``: a program is run for each item, and its exit code settles the item.
+
+Only a program that ends by itself is believed. One that was told to end may exit with 0 half way through.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import logging
+import os
+import shutil
+import signal
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from recipes._base.arguments import whole_number
+from recipes._parts.handling import handle
+from recipes.client.client import Client
+from recipes.ctl.core.arguments import seconds_of, split_program
+from recipes.ctl.core.exits import CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramStartError
+from recipes.ctl.process.command import supervised
+from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.errors import ClientError
+from recipes.groupsubscriber import Delivery
+from recipes.held import Held
+from recipes.queue import Queue
+from recipes.queue.job import Job, retry_seconds
+from recipes.topic import Topic
+
+logger = logging.getLogger(__name__)
+
+EXIT_BAD_ITEM = 65
+"""``EX_DATAERR`` of sysexits.h: another try would not help."""
+
+J = TypeVar("J", Job, Delivery)
+
+
+@dataclass(frozen=True, slots=True)
+class _ItemTry:
+    """One try of a job or a delivery, counted from 1, and the four ways to end it."""
+
+    id: str
+    number: int
+    value: bytes
+    environ: dict[str, str]
+    held: Held
+    done: Callable[[], Awaitable[object]]
+    fail: Callable[[str], Awaitable[None]]
+    reject: Callable[[str], Awaitable[None]]
+    release: Callable[[], Awaitable[None]]
+
+
+def work(invocation: Invocation) -> None:
+    """Handle the items of a queue."""
+    _serve(invocation, _ProgramWorker.work)
+
+
+def consume(invocation: Invocation) -> None:
+    """Handle the messages of a topic as a member of a consumer group."""
+    if not invocation.flags.text("group"):
+        raise bad_args("give --group: each group gets every message, and the members of one share them")
+    _serve(invocation, _ProgramWorker.consume)
+
+
+def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awaitable[None]]) -> None:
+    async def serve(client: Client, programs: Supervisor) -> int:
+        worker = _ProgramWorker(invocation, programs)
+        await first_of(loop(worker, client), programs.stopping.wait())
+        if worker.failure is not None:
+            raise worker.failure
+        return programs.stop_signal
+
+    if supervised(invocation, serve, drains=True) == signal.SIGINT:
+        raise KeyboardInterrupt
+
+
+class _ProgramWorker:
+    """Runs the program of a command line for items.
+
+    Attributes:
+        failure: Why the program cannot be run here, if that has ended the work.
+    """
+
+    def __init__(self, invocation: Invocation, programs: Supervisor) -> None:
+        names, self._words = split_program(invocation)
+        if len(names) != 1 or not self._words:
+            raise bad_args(f"give one name, and a program after --: {invocation.command.use_line}")
+        self.failure: CommandError | None = None
+        self._name = names[0]
+        self._programs = programs
+        self._flags = flags = invocation.flags
+        self._jobs = whole_number("--jobs", flags.number("jobs"))
+        self._count = whole_number("--count", flags.number("count")) if "count" in flags.given else None
+        self._tries = whole_number("--tries", flags.number("tries"))
+        self._retry_delay = seconds_of(invocation, "retry-delay")
+        self._timeout = seconds_of(invocation, "timeout") or None
+        self._keep = seconds_of(invocation, "keep") or None
+        self._drain = seconds_of(invocation, "drain")
+        self._kill_after = seconds_of(invocation, "kill-after")
+        program = self._words[0]
+        if shutil.which(program, path=invocation.environ.get("PATH")) is None:  # say so now, not at the first item
+            is_there = os.path.dirname(program) and os.path.exists(program)
+            raise ProgramStartError(program, errno.EACCES if is_there else errno.ENOENT)
+
+    async def work(self, client: Client) -> None:
+        """Take items from the queue."""
+        queue = Queue(client, self._name, max_tries=self._tries, retry_delay=self._retry_delay, keep=self._keep)
+        jobs = queue.consumer(ttl=self._flags.number("ttl"))
+        try:
+            await self._handle(jobs, self._try_of_job)
+        finally:
+            await jobs.close()
+
+    def _try_of_job(self, job: Job) -> _ItemTry:
+        fail = partial(job.nack, delay=retry_seconds(self._retry_delay, job.tries))
+        environ = {"KVCTL_QUEUE": self._name}
+        return _ItemTry(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
+
+    async def consume(self, client: Client) -> None:
+        """Take messages from the topic."""
+        deliveries = Topic(client, self._name).consume(
+            self._flags.text("group"),
+            shards=self._flags.number("shards"),
+            replay=self._flags.on("replay"),
+            ttl=self._flags.number("ttl"),
+            tries=self._tries,
+            retry_delay=self._retry_delay,
+            keep=self._keep,
+        )
+        try:
+            await deliveries._open_when_possible()
+            await self._handle(deliveries, self._try_of_delivery)
+        finally:
+            await deliveries.close()
+
+    def _try_of_delivery(self, delivery: Delivery) -> _ItemTry:
+        message = delivery.message
+        environ = {"KVCTL_TOPIC": self._name, "KVCTL_OFFSET": str(message.offset)}
+        ends = delivery.done, delivery.failed, delivery.reject, delivery.release
+        return _ItemTry(message.id, delivery.tries + 1, message.value, environ, delivery._shard.partition, *ends)
+
+    async def _handle(self, source: AsyncIterator[J], try_of: Callable[[J], _ItemTry]) -> None:
+        ended = asyncio.Semaphore(0)
+
+        async def counted() -> AsyncIterator[J]:
+            turns = itertools.count() if self._count is None else range(self._count)
+            for _ in turns:
+                yield await anext(source)
+            for _ in turns:  # --drain is not to limit the last ones
+                await ended.acquire()
+
+        async def handler(taken: J) -> None:
+            item = try_of(taken)
+            try:
+                await self._run(item)
+            except ClientError as error:
+                logger.warning("%s/%s may be handed out again: %s", self._name, item.id, error)
+            finally:
+                ended.release()
+
+        await handle(counted(), handler, concurrency=self._jobs, drain=self._drain)
+
+    async def _run(self, item: _ItemTry) -> None:
+        program = self._words[0]
+        environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
+        if "\0" in item.id:  # it would stop every worker in turn
+            return await item.reject("its id has a null character, which no environment can hold")
+        try:
+            async with asyncio.timeout(self._timeout):
+                ended = await self._programs.run(
+                    self._words, stdin=item.value, environ=environ, held=item.held, kill_after=self._kill_after
+                )
+        except TimeoutError:
+            return await self._fail(item, f"{program} did not end in {self._timeout:g} s")
+        except CommandError as error:
+            return await self._give_up(item, error)
+        reason = f"{program} ended with exit code {ended.code}"
+        if ended.lost:
+            logger.warning("%s/%s may be handed out again: its claim was lost or in doubt", self._name, item.id)
+            await item.release()
+        elif ended.stopped or (ended.status == -signal.SIGTERM and self._programs.stopping.is_set()):
+            await item.release()  # systemd sends its SIGTERM to all processes of a service
+        elif ended.code == 0:
+            await item.done()
+        elif ended.code == EXIT_BAD_ITEM:
+            await item.reject(reason)
+        elif ended.code in (EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND):
+            await self._give_up(item, CommandError(ended.code, f"{reason}: it cannot start a command that it needs"))
+        else:
+            await self._fail(item, reason)
+        return None
+
+    async def _fail(self, item: _ItemTry, reason: str) -> None:
+        logger.warning("%s/%s failed at try %d of %d: %s", self._name, item.id, item.number, self._tries, reason)
+        await item.fail(reason)
+
+    async def _give_up(self, item: _ItemTry, error: CommandError) -> None:
+        """End the work: the fault is this machine's, and would use up the tries of all items."""
+        self.failure = self.failure or error
+        self._programs.stopping.set()
+        await item.release()
