@@ -38,7 +38,7 @@ def publish(invocation: Invocation) -> None:
     async def send(client: Client) -> int:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_seconds=keep or None)
-        return await topic.publish(value, key=flags.text("key") or None, id=flags.text("id") or None)
+        return await topic.publish(value, key=flags.text("ordering-key") or None, id=flags.text("id") or None)
 
     _send_and_print(invocation, "offset", send)
 

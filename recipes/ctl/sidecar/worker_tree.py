@@ -73,7 +73,7 @@ def topic_commands() -> tuple[Command, ...]:
             "Publishes a message, and prints its offset",
             "recipes.ctl.sidecar.producers:publish",
             flags=(
-                Flag("key", "", "messages with the same key are handled one after the other, in their order"),
+                Flag("ordering-key", "", "messages with the same key are handled one after the other, in their order"),
                 Flag("keep-messages", 100_000, "the topic is trimmed to so many messages; 0 for no limit"),
                 Flag("keep", 0, "how long this message is kept (for ever when not given)", kind=DURATION),
                 _ID,
