@@ -27,6 +27,7 @@ subtrees:
               - file: how-to/change-configuration-safely
               - file: how-to/configure-nginx-and-haproxy
               - file: how-to/run-any-program
+              - file: how-to/run-cron-jobs-and-scripts
               - file: how-to/answer-dns-questions
               - file: how-to/use-with-other-languages
       - file: kvctl

@@ -8,7 +8,8 @@ with who runs it and how often it was begun; ``fires.claims/<job>/<time>``, leas
                      open, begun TRIES_MAX times --> gone, and the time's record says that it was given up
 
 A run whose handler failed is open again, and its record says from when on it may be begun (``not_before``). A run that
-is never to be begun again has only the claim, which tells other processes that the job is running.
+is never to be begun again has only the claim, which tells other processes that the job is running; with
+``notices_deaths`` it is open too, and given up when its process dies.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from recipes.client.clock import now
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
+from recipes.cron.report import RunReport
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
@@ -47,7 +49,7 @@ FAILED = "failed"
 SKIPPED = "skipped"
 GIVEN_UP = "given-up"
 """What the record of a time says behind its owner, for people who look. The seconds that it took follow ``ended``
-and ``failed``."""
+and ``failed``, and then the report of a program."""
 
 OUTAGES = (UnavailableError, DeadlineExceededError, OutcomeUnknownError)
 """Failures after which it is worth asking again."""
@@ -83,10 +85,14 @@ class BegunRuns:
         name: Who this process is; unique.
         ttl: Seconds after which others get a run whose process died.
         retry: Whether runs that did not end well are begun again.
+
+    Attributes:
+        notices_deaths: Whether runs are kept open and looked after, which ``retry`` needs.
     """
 
     def __init__(self, client: Client, job: str, name: str, ttl: int, *, retry: bool) -> None:
-        self.retry = retry
+        self.retry = self.notices_deaths = retry
+        self._tries_max = TRIES_MAX if retry else 1
         self._client = client
         self._job = job
         self._name = name
@@ -111,7 +117,7 @@ class BegunRuns:
     ) -> Run | None:
         """Begin a run, in one txn with ``then``; return None if ``when`` does not hold."""
         claim = self._claims + time
-        if self.retry:
+        if self.notices_deaths:
             then = [*then, Put(self._open + time, json.dumps({"owner": self._name, "tries": tries}))]
         session = await Session(self._client, ttl=self._ttl).open()
         try:
@@ -143,7 +149,7 @@ class BegunRuns:
             current: The servers' time, in seconds since 1970.
             alone: Only while no other run is under way.
         """
-        while self.retry:
+        while self.notices_deaths:
             self._seen_revision, self._retry_at = 0, math.inf
             seen = await self._client.txn(then=[Get(self._open, prefix=True), self.claims()])
             claimed = {item.key.rpartition("/")[2] for item in seen.range(1)}
@@ -162,15 +168,21 @@ class BegunRuns:
         time = item.key.rpartition("/")[2]
         owner, tries = parse_open_run(item)
         unchanged = [ModRevision(item.key) == item.mod_revision, CreateRevision(self._claims + time) == 0]
-        if tries >= TRIES_MAX:
+        if tries >= self._tries_max:
             record = Put(f"fires/{self._job}/{time}", f"{owner} {GIVEN_UP}")
             if await self._client.txn(when=unchanged, then=[Delete(item.key), record]):
-                logger.error("job %r at %s is given up: it was begun %d times and never ended", self._job, time, tries)
+                self._tell_given_up(time, owner, tries)
             return None
         run = await self.begin(time, [*unchanged, *when], tries=tries + 1)
         if run is not None:
             logger.warning("job %r at %s is begun again: the process of %s did not end it", self._job, time, owner)
         return run
+
+    def _tell_given_up(self, time: str, owner: str, tries: int) -> None:
+        if self.retry:
+            logger.error("job %r at %s is given up: it was begun %d times and never ended", self._job, time, tries)
+        else:
+            logger.error("job %r at %s is given up: %s died or was cut off", self._job, time, owner.partition(" ")[0])
 
     @property
     def watchable(self) -> bool:
@@ -207,18 +219,21 @@ class BegunRuns:
             caller.remove_done_callback(self._caller_ended)
         return run
 
-    async def record_end(self, run: Run) -> None:
+    async def record_end(self, run: Run, report: RunReport | None = None) -> None:
         """Record that a run has ended well."""
-        await self._settle(run, ENDED, Delete(self._open + run.time))
+        await self._settle(run, ENDED, Delete(self._open + run.time), report)
 
-    async def record_failure(self, run: Run, not_before: float) -> None:
+    async def record_failure(self, run: Run, not_before: float, report: RunReport | None = None) -> None:
         """Record that a run has failed; if it is begun again, then not before a time in seconds since 1970."""
         key = self._open + run.time
         record = {"owner": self._name, "tries": run.tries, "not_before": not_before if run.tries < TRIES_MAX else 0}
-        await self._settle(run, FAILED, Put(key, json.dumps(record)) if self.retry else Delete(key))
+        stays_open = self.retry and (run.tries < TRIES_MAX or report is None)  # giving up would overwrite the report
+        await self._settle(run, FAILED, Put(key, json.dumps(record)) if stays_open else Delete(key), report)
 
-    async def _settle(self, run: Run, state: str, change: Operation) -> None:
+    async def _settle(self, run: Run, state: str, change: Operation, report: RunReport | None) -> None:
         key, text = f"fires/{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
+        if report is not None:
+            text += f" {report.encode()}"
         backoff = Backoff()
         try:
             while not run.session.lost.is_set():

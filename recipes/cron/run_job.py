@@ -9,6 +9,7 @@ from recipes._parts.body import Body
 from recipes._parts.holding import Held
 from recipes.client.in_time import closing
 from recipes.cron.begun_runs import BegunRuns, Run
+from recipes.cron.report import RunReport
 from recipes.queue.job import Claim
 
 
@@ -20,6 +21,9 @@ class HeldRun(Held):
         runs: The job's runs.
         run: This one.
         retry_at: Given how often a run that fails now was begun, returns when it may be begun again.
+
+    Attributes:
+        report: Set by a handler that ran a program; it then decides whether the run failed.
     """
 
     def __init__(self, job: str, runs: BegunRuns, run: Run, retry_at: Callable[[int], float]) -> None:
@@ -27,6 +31,7 @@ class HeldRun(Held):
             Claim(run.session.client, run.claim, run.token), run.session, what=f"job {job!r} at {run.time}"
         )
         self.run = run
+        self.report: RunReport | None = None
         self._runs = runs
         self._retry_at = retry_at
 
@@ -40,11 +45,12 @@ class HeldRun(Held):
             await self._body.leave(kind)
         finally:
             self._dismiss()
-            if error is None:
-                ending = self._runs.record_end(self.run)
+            failed = error is not None if self.report is None else self.report.failed
+            if not failed:
+                ending = self._runs.record_end(self.run, self.report)
             else:  # a run that was only cancelled is begun again at once
-                not_before = self._retry_at(self.run.tries) if isinstance(error, Exception) else 0
-                ending = self._runs.record_failure(self.run, not_before)
+                not_before = self._retry_at(self.run.tries) if isinstance(error, Exception | None) else 0
+                ending = self._runs.record_failure(self.run, not_before, self.report)
             await closing(self.session.client, ending)
 
     def __repr__(self) -> str:

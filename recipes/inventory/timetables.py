@@ -11,6 +11,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.cron.begun_runs import GIVEN_UP, parse_open_run
+from recipes.cron.report import RunReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,7 @@ class CronRun:
             or "" where nobody keeps track.
         seconds: How long it took, None when that is not known.
         tries: How often it was begun, None when nobody counts.
+        report: How its program ended, None while it runs or if it has none.
     """
 
     time: str
@@ -48,6 +50,7 @@ class CronRun:
     state: str
     seconds: float | None
     tries: int | None
+    report: RunReport | None = None
 
 
 async def timetables(client: Client) -> list[Timetable]:
@@ -91,15 +94,15 @@ async def runs(client: Client, job: str) -> list[CronRun]:
     for item in seen.range(0):
         time = _time(item.key)
         process, _, rest = item.text.partition(" ")
-        _, state, seconds, *_ = f"{rest}  ".split(" ")
+        _, state, seconds, report = f"{rest}   ".split(" ", 3)
         tries: int | None = None
         if time in begun:
             process, tries = begun[time]
             state = "waiting"
         if time in claimed:
-            state = "running"
+            state, report = "running", ""
         state = state.replace(GIVEN_UP, "given up")
-        found.append(CronRun(time, process.partition(" ")[0], state, _number(seconds), tries))
+        found.append(CronRun(time, process.partition(" ")[0], state, _number(seconds), tries, RunReport.decode(report)))
     return found
 
 

@@ -9,11 +9,13 @@ from recipes.inventory.timetables import runs, timetables
 
 
 async def show(visit: Visit) -> Page:
-    """Show all jobs, or the runs of one."""
+    """Show all jobs, or the runs of one with the output of the chosen or latest run."""
     name = visit.query.text("job")
     follows = tuple(visit.below(root) for root in ("fires/", "fires.open/", "fires.claims/"))
     if not name:
         listed = await timetables(visit.recipes)
         others = [] if listed else await elsewhere(visit, RecipeKind.TIMETABLE)
         return Page("timetables.html", "Timetables", {"jobs": listed, "elsewhere": others}, follows)
-    return Page("timetable.html", name, {"job": name, "runs": await runs(visit.recipes, name)}, follows)
+    found, chosen = await runs(visit.recipes, name), visit.query.text("run")
+    shown = next((run.report for run in found if run.report and chosen in ("", run.time)), None)
+    return Page("timetable.html", name, {"job": name, "runs": found, "shown": shown}, follows)

@@ -10,6 +10,8 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.timetables import runs, timetables
 
+OUTPUT_WIDTH = 80
+
 Record = dict[str, Json]
 
 
@@ -18,9 +20,19 @@ def run(invocation: Invocation) -> None:
     job = one_name(invocation, "job")
     if job is None:
         show(invocation, listed(invocation, RecipeKind.TIMETABLE, _jobs), ("job", "last", "running", "waiting"))
-    else:
-        columns = ("time", "process", "state", "seconds", "tries")
-        show(invocation, listed(invocation, RecipeKind.TIMETABLE, lambda client: _runs(client, job), job), columns)
+        return
+    found = listed(invocation, RecipeKind.TIMETABLE, lambda client: _runs(client, job), job)
+    columns = ["time", "process", "state", "seconds", "tries"]
+    if invocation.printer().name != "json" and any("output" in one for one in found):
+        columns += ["exit_code", "output"]
+        found = [{"exit_code": None, **one, "output": _last_line(str(one.get("output", "")))} for one in found]
+    show(invocation, found, columns)
+
+
+def _last_line(output: str) -> str:
+    """Return the last line as a table can show it: short, and without a terminal's control characters."""
+    line = "".join(letter if letter.isprintable() else " " for letter in output.rstrip().rpartition("\n")[2])
+    return line if len(line) <= OUTPUT_WIDTH else f"{line[:OUTPUT_WIDTH]}..."
 
 
 async def _jobs(client: Client) -> list[Record]:
@@ -38,6 +50,7 @@ async def _runs(client: Client, job: str) -> list[Record]:
             "state": one.state or None,
             "seconds": one.seconds,
             "tries": one.tries,
+            **(one.report._asdict() if one.report else {}),
         }
         for one in await runs(client, job)
     ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import Flag
+from recipes.ctl.sidecar.cron_tree import cron_run, once_run
 from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
 
 RECIPES = "Recipes: what applications keep in the store"
@@ -34,7 +35,8 @@ _LOCKS_LONG = """Shows who holds and who waits, for locks and everything that is
 
 _CRON_LONG = """The runs of a job are listed from the newest on, each with the process that took it. How a
 run went is known of jobs with retry=True: it is running, it ended after so many seconds,
-it waits for another process because its own died, or it was given up."""
+it waits for another process because its own died, or it was given up. Jobs of 'cron run'
+also have their exit code and last line; -w json has more of the output."""
 
 
 _CONSOLE_LONG = """Shows the cluster and what applications keep in it, live, and changes it where that is allowed.
@@ -219,14 +221,16 @@ def recipe_commands() -> tuple[Command, ...]:
             "once [name]",
             "Lists what is to happen once: what was begun, failed or is done",
             "recipes.ctl.admin.once:run",
-            flags=(_NAMESPACE,),
+            shared=(_NAMESPACE,),
+            children=(once_run(),),
             group=RECIPES,
         ),
         Command(
             "cron [job]",
             "Lists jobs with a timetable, or the last runs of one",
             "recipes.ctl.admin.cron:run",
-            flags=(_NAMESPACE,),
+            shared=(_NAMESPACE,),
+            children=(cron_run(),),
             long=_CRON_LONG,
             group=RECIPES,
         ),

@@ -10,6 +10,8 @@ EXIT_INVALID_INPUT = 3
 EXIT_BAD_FEATURE = 4
 """A known flag with a value that is not supported."""
 EXIT_INTERRUPTED = 5
+EXIT_NOT_FREE = 75
+"""Of ``--try`` and ``--timeout``: EX_TEMPFAIL, so that a script can tell "somebody else has it" from a failure."""
 EXIT_BAD_ARGS = 128
 
 

@@ -23,7 +23,7 @@ from recipes.client.core import Core
 from recipes.client.endpoints import Endpoint
 from recipes.client.settings import ChannelConfig, SocketFile
 from recipes.client.tls import Tls
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.ctl.core.exits import EXIT_ERROR, EXIT_NOT_FREE, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
 from recipes.ctl.process.child import ProgramStartError
@@ -33,9 +33,6 @@ from recipes.errors import ClientError, SessionLostError
 from recipes.session import TTL_SECONDS_MIN, Session
 
 LOST_TEXT = "session expired"
-
-EXIT_NOT_FREE = 75
-"""Of ``--try`` and ``--timeout``: EX_TEMPFAIL, so that a script can tell "somebody else has it" from a failure."""
 
 EXIT_PROGRAM_SIGNALLED = 255
 """As etcdctl's."""

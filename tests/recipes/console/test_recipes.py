@@ -32,6 +32,7 @@ from recipes import (
     Work,
 )
 from recipes.console.server import Console
+from recipes.cron.report import RunReport
 from recipes.inventory.services import instances
 from tests.recipes.console.people import Person
 
@@ -247,6 +248,15 @@ async def test_queues(kv: Client, ann: Person, look: Open) -> None:
         await ann.send(ann.form("/queues"), sure="mail")
         assert await queue.dead_letters() == []
         assert (await queue.stats()).ready == 2
+
+
+async def test_a_timetable_shows_exit_codes_and_output(kv: Client, look: Open) -> None:
+    first, second = "2026-01-01T03:00:00Z", "2026-01-02T03:00:00Z"
+    await kv.put(f"fires/backup/{first}", f"ada:1 x failed 2 {RunReport(first, 3, 'disk full').encode()}")
+    await kv.put(f"fires/backup/{second}", f"bob:1 x ended 2 {RunReport(second, 0, '12 files').encode()}")
+    page = await look("/timetables", job="backup")
+    assert ("exit code 3" in page, "12 files" in page, "disk full" in page) == (True, True, False)
+    assert "disk full" in await look("/timetables", job="backup", run=first)
 
 
 async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> None:

@@ -1,0 +1,134 @@
+"""``cron run``: many machines keep one crontab, and each time falls to one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from recipes.client.client import Client
+from recipes.cron import LATE_SECONDS_MAX
+from recipes.cron.programs import ProgramCron
+from recipes.cron.report import RunReport
+from recipes.cron.run_job import HeldRun
+from recipes.ctl.core.application import show
+from recipes.ctl.core.arguments import seconds_of
+from recipes.ctl.core.exits import CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.process.child import Child
+from recipes.ctl.process.command import supervised
+from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.process.system import through_shell
+from recipes.ctl.sidecar.crontab import Crontab, CrontabEntry
+
+TAIL_BYTES = 2048
+"""The output that is kept of a run; the store has a hundred runs of each job."""
+
+PUNCTUAL_SECONDS = 5.0
+"""So late a run may begin even with ``--catch-up 0``: no machine asks at the very moment."""
+
+_OVERLAPS: dict[str, Literal["skip", "wait", "allow"]] = {"skip": "skip", "wait": "wait", "allow": "allow"}
+
+
+def run(invocation: Invocation) -> None:
+    """Run the jobs of a crontab until a signal, or list them."""
+    entries = _read(invocation)
+    runner = CrontabRunner(invocation)
+    if not invocation.flags.on("dry-run"):
+        supervised(invocation, partial(runner.run, entries), drains=True)
+        return
+    now = datetime.now(UTC)
+    jobs = [
+        {"job": one.name, "next": one.times().next(now).astimezone(one.zone).isoformat(), "command": one.command}
+        for one in entries
+    ]
+    show(invocation, jobs, ("job", "next", "command"))
+
+
+def _read(invocation: Invocation) -> list[CrontabEntry]:
+    if len(invocation.words) != 1:
+        raise bad_args("cron run takes one crontab file, or - for the standard input")
+    (path,) = invocation.words
+    try:
+        crontab = Crontab(invocation.stdin.read() if path == "-" else Path(path).read_bytes())
+    except OSError as error:
+        raise bad_args(f"{path}: {error.strerror}") from None
+    except ValueError as error:
+        raise bad_args(f"{path}: {error}") from None
+    for note, line in crontab.notes.items():
+        invocation.complain(f"{path}: line {line}: {note}")
+    return list(crontab.entries.values())
+
+
+class CrontabRunner:
+    """Runs jobs as the flags say.
+
+    Raises:
+        CommandError: a flag is wrong.
+    """
+
+    def __init__(self, invocation: Invocation) -> None:
+        flags = invocation.flags
+        if flags.text("overlap") not in _OVERLAPS:
+            raise bad_args(f"--overlap {flags.text('overlap')}: give skip, wait or allow")
+        self._overlap = _OVERLAPS[flags.text("overlap")]
+        self._late = max(seconds_of(invocation, "catch-up"), PUNCTUAL_SECONDS)
+        if self._late > LATE_SECONDS_MAX:
+            raise bad_args(f"--catch-up: give {LATE_SECONDS_MAX / 3600:g}h at most")
+        self._retry, self._ttl = flags.on("retry"), flags.number("ttl")
+        self._retry_delay = seconds_of(invocation, "retry-delay")
+        self._timeout = seconds_of(invocation, "timeout") or None
+        self._drain = seconds_of(invocation, "drain")
+        self._kill_after = seconds_of(invocation, "kill-after")
+        self._say = invocation.complain
+
+    async def run(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
+        """Keep the timetables until kvctl is to end, then wait for the runs under way."""
+        await first_of(programs.stopping.wait(), *(self._keep(entry, client, programs) for entry in entries))
+
+    async def _keep(self, entry: CrontabEntry, client: Client, programs: Supervisor) -> None:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # the crontab's notes have said it
+            cron = ProgramCron(
+                client, entry.name, entry.schedule, zone=entry.zone, late=self._late, retry=self._retry, ttl=self._ttl
+            )
+
+        async def one_run(held: HeldRun) -> None:
+            began = cron.time_text()
+            self._say(f"{held!r} begins")
+            try:
+                await self._follow(await self._start(entry, held, programs), held, began)
+            except CommandError as error:
+                held.report = RunReport(began, error.code, error.text or "")
+                self._say(f"{held!r}: {error.text}")
+
+        self._say(f"job {entry.name!r} is scheduled")
+        await cron.run_programs(one_run, overlap=self._overlap, retry_delay=self._retry_delay, drain=self._drain)
+
+    async def _start(self, entry: CrontabEntry, held: HeldRun, programs: Supervisor) -> Child:
+        shell = entry.variables.get("SHELL")
+        about = {"KVCTL_JOB": entry.name, "KVCTL_TIME": held.run.time, "KVCTL_TRY": str(held.run.tries)}
+        return await programs.start(
+            [shell, "-c", entry.command] if shell else through_shell(entry.command),
+            environ=entry.variables | about,
+            stdin=entry.stdin.encode(),
+            held=held,
+            tail_bytes=TAIL_BYTES,
+            kill_after=self._kill_after,
+        )
+
+    async def _follow(self, child: Child, held: HeldRun, began: str) -> None:
+        """Wait for a program's end and report it, also after a cancellation."""
+        try:
+            with suppress(TimeoutError):  # it is stopped below, and reported as interrupted
+                await asyncio.wait_for(child.gone.wait(), self._timeout)
+        finally:
+            await child.close()
+            ended = await child.wait()
+            interrupted = ended.lost or ended.stopped
+            held.report = RunReport(began, ended.code, ended.tail.decode(errors="replace"), interrupted)
+            how = "lost its claim" if ended.lost else "was stopped" if interrupted else "ended"
+            self._say(f"{held!r} {how}: exit code {ended.code}")

@@ -1,0 +1,150 @@
+"""The crontab of a user, as crontab(5) describes it: variables, and lines of a schedule and a command.
+
+Beyond that, ``@every 90s`` is a schedule, and the comment ``# job: NAME`` names the next job. Machines share a job if
+it has the same name, so a name that is not given depends only on schedule and command, never on the place in the file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import time
+from dataclasses import dataclass
+from datetime import UTC, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from kvserver.textfile import decode_text, typographic_hint
+from recipes.cron.schedule import CronExpression, Every, Schedule
+
+_NAME = re.compile(r"#\s*job:\s*([\w.-]+)", re.IGNORECASE)
+_VARIABLE = re.compile(r"([A-Za-z_]\w*)\s*=\s*(.*)")
+_INTERVAL = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?")
+
+
+@dataclass(frozen=True, slots=True)
+class CrontabEntry:
+    """One job.
+
+    Attributes:
+        name: What it is called in the store.
+        schedule: A cron expression, or an interval in seconds.
+        zone: Where the expression's hours are.
+        command: For the shell.
+        stdin: What followed the first ``%``.
+        variables: Those set above its line.
+    """
+
+    name: str
+    schedule: str | int
+    zone: tzinfo
+    command: str
+    stdin: str
+    variables: dict[str, str]
+
+    def times(self) -> Schedule:
+        """Return its times, or raise a ``ValueError`` if it has none."""
+        return Every(self.schedule) if isinstance(self.schedule, int) else CronExpression(self.schedule, self.zone)
+
+
+class Crontab:
+    """The jobs in the bytes of a file.
+
+    Attributes:
+        entries: The jobs by name.
+        notes: What may not work as its author expects, each with the first line that it concerns.
+
+    Raises:
+        ValueError: a line cannot be read, or there is no job.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        self.entries: dict[str, CrontabEntry] = {}
+        self.notes: dict[str, int] = {}
+        self._variables: dict[str, str] = {}
+        self._zone: tzinfo = UTC
+        self._name = ""
+        text = decode_text(data)
+        for number, line in enumerate(text.split("\n"), 1):
+            self._number = number
+            try:
+                self._read(line.strip())
+            except ValueError as error:
+                raise ValueError(f"line {number}: {error}{typographic_hint(text)}") from None
+        if not self.entries:
+            raise ValueError("it has no jobs: write lines such as '0 3 * * * ./backup'")
+
+    def _note(self, text: str) -> None:
+        self.notes.setdefault(text, self._number)
+
+    def _read(self, line: str) -> None:
+        if "\0" in line:
+            raise ValueError("it has a zero byte: save the file as plain text")
+        if not line or line.startswith("#"):  # a job that is commented out must not leave its name to the next
+            self._name = named[1] if (named := _NAME.fullmatch(line)) else ""
+        elif variable := _VARIABLE.fullmatch(line):
+            self._set(variable[1], variable[2])
+        else:
+            self._add(*_split_line(line))
+
+    def _set(self, name: str, value: str) -> None:
+        if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
+            value = value[1:-1]
+        self._variables[name] = value
+        if name == "MAILTO" and value:
+            self._note("no mail is sent: 'kvctl cron JOB' shows the output")
+        elif name == "CRON_TZ":
+            try:
+                self._zone = ZoneInfo(value) if value not in ("", "UTC") else UTC
+            except (ZoneInfoNotFoundError, ValueError, OSError):
+                raise ValueError(f"CRON_TZ={value}: no such time zone; give one such as Europe/Berlin") from None
+
+    def _add(self, schedule: str | int, text: str) -> None:
+        command, stdin = _split_input(text)
+        name, self._name = self._name or _default_name(schedule, text), ""
+        if name in self.entries:
+            raise ValueError(f"there is a job {name!r} already: put '# job: ANOTHER-NAME' above this one")
+        self.entries[name] = entry = CrontabEntry(name, schedule, self._zone, command, stdin, dict(self._variables))
+        if isinstance(times := entry.times(), CronExpression):
+            if times.surprises:
+                self._note("a step is longer than its field, so it counts once: use a schedule such as @every 90m")
+            if "CRON_TZ" not in self._variables and (time.timezone or time.daylight or "TZ" in self._variables):
+                self._note("times are in UTC, not in local time: set CRON_TZ above")
+        if stdin:
+            self._note("what follows % is the command's input: write \\% for a percent sign")
+
+
+def _split_line(line: str) -> tuple[str | int, str]:
+    """Return the schedule and the rest of a job's line."""
+    first = line.split()[0].lower()
+    if first == "@reboot":
+        raise ValueError("@reboot is no time that machines share: leave this line to the machine's own cron")
+    count = 2 if first == "@every" else 1 if first.startswith("@") else 5
+    *fields, rest = line.split(maxsplit=count)
+    if len(fields) < count or rest.startswith(("#", "%")):
+        raise ValueError("give minute, hour, day, month, weekday and a command, or NAME=value")
+    program = rest.split()[0]
+    if program == "root":
+        raise ValueError("take out the user 'root': all jobs run as the user of kvctl")
+    if re.fullmatch(r"[\d*?][\d*/,-]*", program):
+        raise ValueError("the schedule has too many fields: for seconds use one such as @every 30s")
+    if first != "@every":
+        return " ".join(fields).lower(), rest
+    if not (interval := _INTERVAL.fullmatch(fields[1])):
+        raise ValueError(f"@every {fields[1]}: give an interval such as 30s or 1h30m")
+    hours, minutes, seconds = map(int, interval.groups("0"))
+    return hours * 3600 + minutes * 60 + seconds, rest
+
+
+def _split_input(text: str) -> tuple[str, str]:
+    """Return the command and its input: a ``%`` without a backslash ends a line."""
+    lines = re.sub(r"\\.|%", lambda found: {"%": "\n", "\\%": "%"}.get(found[0], found[0]), text)
+    command, _, stdin = lines.partition("\n")
+    return command, stdin.removesuffix("\n") + "\n" if stdin else ""
+
+
+def _default_name(schedule: str | int, text: str) -> str:
+    """Return the program's name and a hash. Releases run side by side, so this must never change."""
+    words = text.split()
+    program = re.sub(r"[^A-Za-z0-9_.-]", "", re.split(r"[%;|&<>]", words[0])[0].rpartition("/")[2]).strip(".-")
+    digest = hashlib.sha256(" ".join([str(schedule), *words]).encode()).hexdigest()
+    return f"{program if program and '=' not in words[0] else 'job'}-{digest[:8]}"  # a variable may hold a secret

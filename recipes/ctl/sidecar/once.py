@@ -1,0 +1,91 @@
+"""``once run``: of all who call it with one name, one runs the program; the others wait for its success."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+
+from recipes.client.client import Client
+from recipes.ctl.core.arguments import seconds_of, split_program
+from recipes.ctl.core.exits import EXIT_NOT_FREE, CommandError, bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramStartError
+from recipes.ctl.process.command import supervised
+from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor, first_of
+from recipes.errors import AcquireTimeoutError, UnfinishedError
+from recipes.once import Once
+
+
+class NotDoneError(Exception):
+    """The program failed or was interrupted; the text goes into the record."""
+
+    def __init__(self, ended: ProgramExit) -> None:
+        super().__init__(f"{'interrupted, ' if ended.lost or ended.stopped else ''}exit code {ended.code}")
+        self.ended = ended
+
+
+class ProgramOnce(Once):
+    """A ``Once`` whose work is a program."""
+
+    _has_begun = False
+
+    async def run(self, programs: Supervisor, program: list[str], kill_after: float) -> bool:
+        """Return whether the program ran here; if not, the work was done already.
+
+        Raises:
+            NotDoneError: it ran without success.
+            CommandError: it cannot start, or a signal ended the waiting.
+        """
+        await first_of(self._work(programs, program, kill_after), self._end_waiting(programs))
+        return self._has_begun
+
+    async def _work(self, programs: Supervisor, program: list[str], kill_after: float) -> None:
+        async with self:
+            if not self.mine:
+                return
+            self._has_begun = True
+            try:
+                ended = await programs.run(program, held=self.held, kill_after=kill_after)
+            except ProgramStartError:
+                await self._take_back()  # nothing is half done, so a typing mistake needs no --retry
+                raise
+            if ended.status or ended.lost or ended.stopped:
+                raise NotDoneError(ended)
+
+    async def _end_waiting(self, programs: Supervisor) -> None:
+        await programs.stopping.wait()
+        if self._has_begun:  # the signal is the program's, and its end is still to be recorded
+            await asyncio.Event().wait()
+        raise StoppedBySignalError(programs.stop_signal)
+
+
+def run(invocation: Invocation) -> None:
+    """Run a program unless its work is done. The exit code is 0 only if the work is done afterwards."""
+    names, program = split_program(invocation)
+    if len(names) != 1 or not program:
+        raise bad_args("give a name and a program: once run <name> -- <program> [argument...]")
+    name, flags = names[0], invocation.flags
+    keep, timeout = seconds_of(invocation, "keep") or None, seconds_of(invocation, "timeout") or None
+    kill_after = seconds_of(invocation, "kill-after")
+
+    async def work(client: Client, programs: Supervisor) -> bool:
+        once = ProgramOnce(client, name, ttl=flags.number("ttl"), retry=flags.on("retry"), timeout=timeout, keep=keep)
+        try:
+            return await once.run(programs, program, kill_after)
+        except AcquireTimeoutError as error:
+            raise CommandError(EXIT_NOT_FREE, str(error)) from None
+        except UnfinishedError:
+            raise CommandError(
+                EXIT_KVCTL_FAILED,
+                f'{name!r} was begun and not finished ("kvctl once {shlex.quote(name)}" says where): '
+                "see what it left behind, then repeat it with --retry",
+            ) from None
+
+    try:
+        if not supervised(invocation, work):
+            invocation.complain(f"{name!r} is done already")
+    except NotDoneError as error:
+        if not error.ended.lost:
+            error.ended.pass_on()
+        why = "its lock was lost" if error.ended.lost else "its program was told to end"
+        raise CommandError(EXIT_KVCTL_FAILED, f"{name!r} does not count as done: {why}") from None

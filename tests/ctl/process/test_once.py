@@ -1,0 +1,54 @@
+"""``once run``: one success, and no second beginning unless asked for."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes import Client, Once
+from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here, line_of
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("kv")]
+
+ONCE = ("once", "run", "migrate")
+ECHO = ("--", "echo", "ran")
+WAITS = ("--", "sh", "-c", "trap 'exit 0' TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.1; done")
+
+
+async def test_a_failure_is_repeated_when_asked_and_a_success_never(endpoint: str) -> None:
+    assert (await kvctl_here(endpoint, *ONCE, "--", "/no/such/program"))[0] == 127
+    assert await kvctl_here(endpoint, *ONCE, "--", "sh", "-c", "exit 3") == (3, "", "")
+    assert "exit code 3" in (await kvctl_here(endpoint, "once"))[1]
+    code, out, err = await kvctl_here(endpoint, *ONCE, *ECHO)
+    assert (code, out, "--retry" in err) == (125, "", True)
+    assert await kvctl_here(endpoint, *ONCE, "--retry", *ECHO) == (0, "ran\n", "")
+    assert await kvctl_here(endpoint, *ONCE, "--retry", *ECHO) == (0, "", "'migrate' is done already\n")
+
+
+@pytest.mark.parametrize(("how", "status"), [("terminate", 125), ("kill", -9), ("revoke", 125)])
+async def test_an_interrupted_program_is_not_done(endpoint: str, kv: Client, how: str, status: int) -> None:
+    async with kvctl(endpoint, *ONCE, *WAITS) as process:
+        assert int(await line_of(process)) > 0
+        if how != "revoke":
+            getattr(process, how)()
+        if how != "terminate":
+            await kv.delete("once/migrate/lock/", prefix=True)
+        assert (await end_of(process))[0] == status
+    assert (await kvctl_here(endpoint, *ONCE, *ECHO))[:2] == (125, "")
+
+
+async def test_others_wait_until_it_is_done_or_they_give_up(endpoint: str, kv: Client) -> None:
+    async with Once(kv, "migrate", ttl=600):
+        async with kv.watch("once/migrate/lock/", prefix=True) as events, kvctl(endpoint, *ONCE, *ECHO) as process:
+            await events.next(timeout=STEP_SECONDS)
+            process.terminate()
+            assert (await end_of(process))[:2] == (143, "")
+        assert (await kvctl_here(endpoint, *ONCE, "--timeout=100ms", *ECHO))[:2] == (75, "")
+    assert (await kvctl_here(endpoint, *ONCE, *ECHO))[:2] == (0, "")
+
+
+@pytest.mark.parametrize("name", ["run", "r"])
+async def test_names_like_the_subcommand_are_still_listed(endpoint: str, kv: Client, name: str) -> None:
+    await kv.put(f"shop/once/{name}/record", '{"state": "done", "owner": "ada", "attempt": "", "text": ""}')
+    await kv.put(f"shop/fires/{name}/2026-01-01T00:00:00Z", "ada 1 ended 2")
+    for command in ("once", "cron"):
+        assert " ada " in (await kvctl_here(endpoint, command, "--namespace", "shop/", name))[1]

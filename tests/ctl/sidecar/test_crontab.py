@@ -1,0 +1,59 @@
+"""Crontabs as people write and save them."""
+
+from __future__ import annotations
+
+import hashlib
+
+import pytest
+
+from recipes.ctl.sidecar.crontab import Crontab
+
+TEXT = """# m h dom mon dow command
+GREETING = " grüß dich "
+CRON_TZ=Europe/Berlin
+# job: backup
+  0 3\t* * MON-fri  ./backup  $(date +\\%F) A=b
+GREETING=
+# job: unused
+#@daily old
+@every 1h30m /bin/cat%one%two"""
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_every_editor_gives_the_same_jobs(encoding: str, end: str) -> None:
+    backup, cat = Crontab(TEXT.replace("\n", end).encode(encoding)).entries.values()
+    assert (backup.name, backup.schedule, str(backup.zone)) == ("backup", "0 3 * * mon-fri", "Europe/Berlin")
+    assert (backup.command, backup.stdin) == ("./backup  $(date +%F) A=b", "")
+    assert (backup.variables["GREETING"], cat.variables["GREETING"]) == (" grüß dich ", "")
+    assert (cat.schedule, cat.command, cat.stdin) == (5400, "/bin/cat", "one\ntwo\n")
+    assert cat.name == "cat-" + hashlib.sha256(b"5400 /bin/cat%one%two").hexdigest()[:8]
+
+
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        (b"", "no jobs"),
+        (b"\n* * * * *", "line 2: give minute"),
+        (b"61 * * * * x", "line 1: .*not within 0-59"),
+        (b"* * * * * * x", "too many fields"),
+        (b"0 3 * * * root x", "take out the user"),
+        (b"@reboot x", "own cron"),
+        (b"@every 5 x", "such as 30s"),
+        (b"@every 0s x", "line 1: every"),
+        (b"CRON_TZ=Europe", "no such time zone"),
+        (b"@daily x\n@DAILY\tx", "line 2: there is a job"),
+        (b"@daily caf\xe9", "Windows-1252"),
+        (b"@daily x\0", "zero byte"),
+    ],
+)
+def test_mistakes_are_named(data: bytes, said: str) -> None:
+    with pytest.raises(ValueError, match=said):
+        Crontab(data)
+
+
+def test_surprises_are_noted() -> None:
+    notes = Crontab(b"MAILTO=me\nTZ=Asia/Tokyo\n@daily a\n*/90 * * * * b\n@daily date +%F").notes
+    expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
+    for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
+        assert (word in note, line) == (True, number)
