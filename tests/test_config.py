@@ -95,6 +95,12 @@ def test_the_environment_is_read_in_both_spellings_and_ours_wins() -> None:
     assert config.notices == ("ETCD_NAME is overridden by KVSERVER_NAME",)
 
 
+@pytest.mark.parametrize("variable", ["ETCD_JOIN", "ETCD_TOKEN_FILE", "ETCD_CLUSTER_SIZE"])
+def test_a_scripts_own_variable_is_not_taken_for_joining(variable: str) -> None:
+    assert load(**{variable: "3"}).notices == (f"{variable} has no effect without both --join and --token-file",)
+    assert load(ETCD_JOIN="127.0.0.1", ETCD_TOKEN_FILE="t").join == ("127.0.0.1",)
+
+
 def test_an_empty_variable_counts_as_unset() -> None:
     assert load(ETCD_NAME="", ETCD_SNAPSHOT_COUNT="").name == "default"
 

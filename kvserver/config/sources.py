@@ -133,6 +133,10 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
                 if name in found and found[name][0] != value:
                     notices.append(f"{found[name][1]} is overridden by {variable}")
                 found[name] = (value, variable)
+    if not {"join", "token-file"} <= {*found, *given}:  # scripts around etcd have variables of their own by these names
+        for name in ("join", "token-file", "cluster-size", "replace-after", "tls-san"):
+            if name in found and found[name][1].startswith("ETCD_"):
+                notices.append(f"{found.pop(name)[1]} has no effect without both --join and --token-file")
     return found, notices
 
 

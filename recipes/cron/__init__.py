@@ -124,7 +124,7 @@ class Cron(Reader):
 
     It is also an async iterator of the times that fall to this process. A run has then ended when the loop goes on to
     the next time, when ``async with`` is left without an exception, or with :meth:`done`. Put ``async with`` around the
-    loop: an iterator cannot see that the loop's body failed.
+    loop, since an iterator cannot see that the loop's body failed.
     """
 
     def __init__(

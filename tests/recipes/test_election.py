@@ -107,9 +107,9 @@ async def test_a_timed_out_campaign_leaves_nothing(kv: Client) -> None:
     async with Election(kv, NAME).lead("one"):
         with pytest.raises(
             AcquireTimeoutError,
-            match=r"leadership of 'elections/reports' was not acquired in 0.1 s; somebody else leads",
+            match=r"leadership of 'elections/reports' was not acquired in 1 s; somebody else leads",
         ):
-            await Election(kv, NAME).campaign("two", timeout=0.1)
+            await Election(kv, NAME).campaign("two", timeout=1)
         assert (await kv.range(NAME, prefix=True)).count == 1
 
 

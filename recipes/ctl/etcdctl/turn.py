@@ -145,6 +145,7 @@ class Turn:
         name = self._program[0]
         try:
             if self._link is None:
+                programs.stop_relaying()
                 status, lost = await self._run_unwatched(held, environ)
             else:
                 kill_after = self._invocation.flags.seconds("kill-after")

@@ -53,10 +53,14 @@ class JobControl:
         """Give the signals back."""
         if self._give_back is not None:
             self._give_back()
-        for number in self._taken:
-            self._loop.remove_signal_handler(number)
+        self.stop_relaying()
         if self._terminal is not None:
             os.close(self._terminal)
+
+    def stop_relaying(self) -> None:
+        """Give back all signals but SIGINT and SIGTERM."""
+        while self._taken:
+            self._loop.remove_signal_handler(self._taken.pop())
 
     def _take(self, number: int) -> None:
         if number == signal.SIGTSTP:

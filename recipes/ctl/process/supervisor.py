@@ -90,6 +90,10 @@ class Supervisor:
         self._job = JobControl(self._pass_on, self._asked_to_stop)
         return self
 
+    def stop_relaying(self) -> None:
+        """Let SIGHUP, Ctrl-Z and their kind act on kvctl itself again: its program is not run from here."""
+        self._job.stop_relaying()
+
     async def __aexit__(self, *failure: object) -> None:
         self.stopping.set()
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import signal
 import socket
 
 import pytest
@@ -54,6 +55,15 @@ async def test_keep_running_only_warns(endpoint: str, kv: Client) -> None:
         await complaint(holder, "runs on without it\n")
         holder.stdin.close()
         assert await end_of(holder) == (0, "", "")
+
+
+@pytest.mark.parametrize("flag", ["--keep-running", "--stop-on-loss"])
+async def test_without_the_watchdog_no_signal_is_swallowed(endpoint: str, flag: str) -> None:
+    async with kvctl(endpoint, "lock", f"job{flag}", flag, "--", "sh", "-c", "echo runs; cat") as holder:
+        assert await line_of(holder) == "runs"
+        holder.send_signal(signal.SIGUSR1)
+        holder.stdin.close()
+        assert (await end_of(holder))[0] == -signal.SIGUSR1
 
 
 async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, kv: Client) -> None:
