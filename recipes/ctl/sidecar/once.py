@@ -77,7 +77,7 @@ def run(invocation: Invocation) -> None:
         except UnfinishedError:
             raise CommandError(
                 EXIT_KVCTL_FAILED,
-                f'{name!r} was begun and not finished ("kvctl once {shlex.quote(name)}" says where): '
+                f'{name!r} was begun and not finished ("kvctl once {shlex.quote(name)}" says where):\n'
                 "see what it left behind, then repeat it with --retry",
             ) from None
 
