@@ -81,7 +81,8 @@ class _Stream(IOStream):
 class _Http1(HTTP1Connection):
     """One request on a connection, with a memory of parsed heads.
 
-    Overrides one method of Tornado that is not public; without the override everything works, at 5/6 of the speed.
+    Overrides one method of Tornado that is not public. Without the memory, a request of Python's ``http.client``, which
+    sends head and body apart and so comes here, costs 1.4 times the processor time.
     """
 
     heads: dict[bytes, tuple[str, ParsedHeaders]]
