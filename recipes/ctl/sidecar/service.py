@@ -47,7 +47,7 @@ def run(invocation: Invocation) -> None:
             await registration.open()
             await first_of(child.gone.wait(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:  # which the program has got already
-                if registration.registrations and not child.gone.is_set():
+                if registration._may_be_known() and not child.gone.is_set():
                     await first_of(child.gone.wait(), _drain(registration, drain))
                 child.stop()
         finally:
@@ -69,7 +69,7 @@ def register(invocation: Invocation) -> None:
     async def keep(client: Client, programs: Supervisor) -> None:
         async with _registration(invocation, client, programs, address, environ) as registration:
             await programs.stopping.wait()
-            if registration.registrations and programs.stop_signal != signal.SIGINT:
+            if registration._may_be_known() and programs.stop_signal != signal.SIGINT:
                 await _drain(registration, drain)
 
     supervised(invocation, keep)
