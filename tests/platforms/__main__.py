@@ -18,6 +18,15 @@ WHOLE = {
 }
 
 _LONG = [
+    "recipes/client/test_cluster.py",
+    "recipes/client/test_proxied.py",
+    "recipes/test_acquirables.py",
+    "recipes/test_exports.py",
+    "recipes/test_groupsubscriber.py",
+    "recipes/test_in_time.py",
+    "recipes/test_progress.py",
+    "recipes/test_ratelimiter.py",
+    "recipes/test_running.py",
     "recipes/console",
     "recipes/inventory",
     "recipes/test_beside_released_holders.py",

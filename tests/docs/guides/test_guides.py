@@ -63,7 +63,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
 
     assert "etcd_server_has_leader 1" in reader.follow("monitor-a-cluster#with-tls")
-    (job,) = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
+    job, _ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
     curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
     for target in job["static_configs"][0]["targets"]:
         reader.desk.run(f"cd monitoring; {curl} {job['scheme']}://{target}/metrics")
