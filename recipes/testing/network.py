@@ -49,7 +49,7 @@ class Network:
     def __init__(self) -> None:
         self._accepts: ssl.SSLContext | None = None
         self._connects: ssl.SSLContext | None = None
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows leaks sockets that were reset
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._paths: dict[tuple[int, int], Path] = {}
         self._servers: list[asyncio.Server] = []
