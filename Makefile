@@ -27,7 +27,7 @@ demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real p
 	$(BIN)/python -m examples.demo
 
 test: $(VENV)/.dev ## run the test suite
-	$(BIN)/python -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
+	$(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 
 MINIMUM := .venv-minimum
 

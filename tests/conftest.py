@@ -28,6 +28,9 @@ pytest_plugins = ["tests.support.crashes"]
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
 
+LONGEST = ("tests/sim/", "tests/soak/")
+"""These begin first, or the other workers would wait for them at the end."""
+
 VIOLATIONS = ["HistoryError", "InvariantBrokenError"]
 """Errors of the checkers of histories."""
 
@@ -39,6 +42,7 @@ def pytest_report_header() -> str:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.processes)
