@@ -18,6 +18,7 @@ TESTS = (
 
 
 @pytest.mark.processes
+@pytest.mark.timeout(600)  # it runs whole files of tests
 def test_through_the_proxy() -> None:
     folder = Path(__file__).parent
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(str(folder / test) for test in TESTS)]
