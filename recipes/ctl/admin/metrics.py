@@ -47,7 +47,8 @@ def run(invocation: Invocation) -> None:
                 sockets[0].setblocking(False)
             except OSError as error:
                 raise cannot_listen(host, port, error) from None
-        invocation.write(run_server_loop(_export(invocation, connection_of(invocation), sockets)))
+        if text := run_server_loop(_export(invocation, connection_of(invocation), sockets)):
+            invocation.write(text)
 
 
 async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
