@@ -79,9 +79,9 @@ class Raft:
         self.conf_state = initial.snapshot.conf_state
         check_conf_state(self.conf_state)
         self.lead_transferee = 0
+        """While leading: to whom leadership is being handed over."""
         self.outpaced: list[int] = []
         """The members without whom the latest commit or read had its quorum. Emptied at each tick: all race anew."""
-        """While leading: to whom leadership is being handed over."""
 
         self._logger = config.logger
         self._progress: dict[int, FollowerProgress] = {}
