@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -20,6 +20,7 @@ from recipes.ctl.etcdctl import make_mirror
 from recipes.errors import client_error
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.waiting import eventually
 
 PATIENCE_SECONDS = 30.0
 
@@ -42,13 +43,6 @@ async def content(kv: Client, prefix: str = "") -> dict[str, bytes]:
     return {item.key.removeprefix(prefix): item.value async for item in kv.scan(prefix)}
 
 
-async def until(reached: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until an asynchronous condition holds."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
-        while not await reached():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
 @pytest.mark.asyncio
 @pytest.mark.processes
 @pytest.mark.parametrize("way", ["to etcd", "from etcd"])
@@ -69,15 +63,15 @@ async def test_a_mirror_has_all_keys_and_follows(way: str) -> None:
                 return copied.pop("of-its-own") == b"stays" and copied == await content(ours, "app/")
 
             with mirror(source, destination, "--prefix=app/", "--dest-prefix=copy/") as process:
-                await until(is_equal)
+                await eventually(is_equal)
                 await ours.delete("app/00", prefix=True)
                 await ours.txn(then=[Put("app/0500", "new"), Delete("app/0501")])
-                await until(is_equal)
+                await eventually(is_equal)
                 if way == "to etcd":
                     destination.kill()
                     await ours.put("app/0502", "during the outage")
                     destination.start()
-                    await until(is_equal)
+                    await eventually(is_equal)
                 process.send_signal(signal.SIGINT)
                 assert process.stderr is not None
                 said = process.stderr.read()
@@ -86,7 +80,7 @@ async def test_a_mirror_has_all_keys_and_follows(way: str) -> None:
             await ours.delete("app/0502")
             await ours.put("app/0503", "while nobody mirrored")
             with mirror(source, destination, "--prefix=app/", "--dest-prefix=copy/", where[1]):
-                await until(is_equal)
+                await eventually(is_equal)
 
 
 def test_flags_that_contradict_each_other() -> None:
@@ -111,9 +105,9 @@ async def test_long_keys_count_towards_the_size_of_a_request() -> None:
                 return len(await content(kv, "copy/")) == count
 
             with mirror(node, node, "--prefix=app/", "--dest-prefix=copy/") as process:
-                await until(lambda: has_copied(100))
+                await eventually(lambda: has_copied(100))
                 await kv.delete("app/", prefix=True)
-                await until(lambda: has_copied(0))
+                await eventually(lambda: has_copied(0))
 
 
 @pytest.mark.processes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -15,10 +15,10 @@ from kvserver.errors import CorruptError, StartupError
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.server import Server
 from tests.support.processes import free_port
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.processes
 
-SECONDS_MAX = 60.0
 CLIENTS = ("http://127.0.0.1:0",)
 
 
@@ -57,12 +57,6 @@ def corrupt(server: Server) -> None:
     server.service._store.put(b"nobody asked for this", b"")
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110 - what happens in the servers tells nobody
-            await asyncio.sleep(0.02)
-
-
 def alarmed(server: Server) -> list[int]:
     """Whom the alarm CORRUPT names."""
     return [alarm.memberID for alarm in server.service._machine.alarms() if alarm.alarm == pb.CORRUPT]
@@ -83,7 +77,7 @@ async def test_a_corrupt_member_is_named_by_the_alarm(
             await put(servers[0], b"2")
             compaction = pb.CompactionRequest(revision=2)
             await servers[0].service.call(servers[0].service.compact, compaction.SerializeToString(), compaction)
-            await until(lambda: all(alarmed(server) for server in servers))
+            await eventually(lambda: all(alarmed(server) for server in servers))
         assert alarmed(servers[0]) == [bad.service.member_id]
         assert f"member {bad.service.member_id:x} differs from the others" in caplog.text
         good = next(server for server in servers if server is not bad)

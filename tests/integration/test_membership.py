@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable
 
 import pytest
 
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.etcd import Output, etcdctl
 from tests.support.processes import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -27,14 +26,6 @@ def ctl(member: MemberProcess, *args: str) -> str:
 
     until(succeeded, lambda: f"{args}: {answers[-1].stderr.decode()}")
     return answers[-1].stdout.decode()
-
-
-def until(condition: Callable[[], bool], what: Callable[[], str]) -> None:
-    """Wait until something holds."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, what()
-        time.sleep(0.05)
 
 
 def names(member: MemberProcess) -> list[str]:

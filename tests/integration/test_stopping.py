@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.integration.restarts import restart_under_writes
-from tests.integration.test_membership import ctl, until
+from tests.integration.test_membership import ctl
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, etcdctl_environment, newest
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import ssl
-import time
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -17,18 +15,10 @@ from recipes.sync import Client
 from tests.support.certificates import Pair, TestAuthority
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.processes import free_port
+from tests.support.waiting import until
 from tests.support.writing import writing
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
-
-SECONDS_MAX = 60.0
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 def has_moved_on(acknowledged: list[int]) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from random import Random
 
@@ -16,16 +15,9 @@ from kvserver.raft import Entry, Message, MessageType, Snapshot
 from kvserver.runtime import SystemClock
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
+from tests.support.waiting import eventually
 
-SECONDS_MAX = 60.0
 CLUSTER = 0xC0FFEE
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():  # noqa: ASYNC110 - conditions of all kinds
-            await asyncio.sleep(0.005)
 
 
 class Taker:
@@ -125,7 +117,7 @@ async def connected(*members: Member) -> None:
     for member in members:
         for other in members:
             if other is not member:
-                await until(lambda member=member, other=other: is_up(member, other))
+                await eventually(lambda member=member, other=other: is_up(member, other))
 
 
 def is_up(member: Member, other: Member) -> bool:

@@ -15,8 +15,9 @@ from kvserver.node.core.transport import NotAskedError
 from kvserver.peer.dial import ask, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
 from kvserver.raft import Message, MessageType
-from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_up, until, url_of
+from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_up, url_of
 from tests.support.processes import free_port
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
@@ -27,7 +28,7 @@ async def test_messages_arrive_in_order_with_all_they_hold() -> None:
         sent = [append(one, two, 1, b"a", b"b"), append(one, three, 1, b"a", b"b"), append(one, two, 3, large, b"")]
         one.network.send(sent)
         one.network.send([append(one, two, 5, b"c")])
-        await until(lambda: len(two.messages) == 3 and len(three.messages) == 1)
+        await eventually(lambda: len(two.messages) == 3 and len(three.messages) == 1)
         assert two.messages == [sent[0], sent[2], append(one, two, 5, b"c")]
         assert three.messages == [sent[1]]
         assert not one.lost
@@ -36,16 +37,16 @@ async def test_messages_arrive_in_order_with_all_they_hold() -> None:
 async def test_a_member_that_is_away_is_told_of_and_found_again() -> None:
     async with cluster() as (one, two):
         await two.network.stop()
-        await until(lambda: not is_up(one, two))
+        await eventually(lambda: not is_up(one, two))
         one.network.send([append(one, two, 1, b"lost")])
         assert not one.lost, "not within the call"
-        await until(lambda: one.lost == [2] and one.ended)
+        await eventually(lambda: one.lost == [2] and one.ended)
         again = Member(2, url=two.url)
         again.start(one)
         try:
             await connected(one, again)
             one.network.send([append(one, again, 2, b"found")])
-            await until(lambda: again.messages)
+            await eventually(lambda: again.messages)
             assert again.messages[0].entries[0].data == b"found"
         finally:
             await again.network.stop()
@@ -56,16 +57,16 @@ async def test_a_member_with_a_mistyped_url_stays_connected_and_is_found_again()
     async with cluster() as (one, two):
         one.network.set_peers({2: (nowhere,)})
         one.network.send([append(one, two, 1, b"still here")])
-        await until(lambda: two.messages)
+        await eventually(lambda: two.messages)
         await two.network.stop()
-        await until(lambda: not is_up(one, two))
+        await eventually(lambda: not is_up(one, two))
         again = Member(2, url=two.url)
         again.start(one)
         try:
             await connected(one, again)
             one.network.set_peers({2: (again.url,)})  # the update that mends it
             one.network.send([append(one, again, 2, b"found")])
-            await until(lambda: again.messages)
+            await eventually(lambda: again.messages)
         finally:
             await again.network.stop()
 
@@ -76,13 +77,13 @@ async def test_a_member_that_moves_is_followed_when_its_new_url_answers(caplog: 
         port = free_port()
         url = url_of(port)
         one.network.set_peers({2: (url,)})
-        await until(lambda: f"does not answer at {url} yet" in caplog.text)
+        await eventually(lambda: f"does not answer at {url} yet" in caplog.text)
         assert is_up(one, two)
         forward = await asyncio.start_server(forwarding_to(two.url), "127.0.0.1", port)
         async with forward:
-            await until(lambda: f"is connected at {url}" in caplog.text)
+            await eventually(lambda: f"is connected at {url}" in caplog.text)
             one.network.send([append(one, two, 1, b"at the new place")])
-            await until(lambda: two.messages)
+            await eventually(lambda: two.messages)
             assert not one.ended, "the member's process did not end"
             await one.network.stop()
 
@@ -107,20 +108,20 @@ def forwarding_to(url: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWri
 async def test_messages_to_somebody_unknown_are_lost() -> None:
     async with cluster() as (one, _):
         one.network.send([Message(MessageType.HEARTBEAT, 99, 1, 1)])
-        await until(lambda: one.lost == [99])
+        await eventually(lambda: one.lost == [99])
 
 
 async def test_questions_get_their_answers_errors_as_themselves() -> None:
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 1, b"hello", answers.append)
-        await until(lambda: answers)
+        await eventually(lambda: answers)
         one.network.call(2, 7, b"?", answers.append)
-        await until(lambda: len(two.questions) == 2)
+        await eventually(lambda: len(two.questions) == 2)
         member_id, kind, payload, done = two.questions[1]
         assert (member_id, kind, payload) == (1, 7, b"?")
         done(LeaseNotFoundError())
-        await until(lambda: len(answers) == 2)
+        await eventually(lambda: len(answers) == 2)
         assert answers[0] == b"HELLO"
         assert isinstance(answers[1], LeaseNotFoundError)
 
@@ -129,12 +130,12 @@ async def test_a_question_is_given_up_when_its_connection_is_lost_and_refused_wi
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 7, b"?", answers.append)
-        await until(lambda: two.questions)
+        await eventually(lambda: two.questions)
         await two.network.stop()
-        await until(lambda: answers)
+        await eventually(lambda: answers)
         assert isinstance(answers[0], TimeoutConnectionLostError)
         two.questions[0][3](b"too late")
-        await until(lambda: not is_up(one, two))
+        await eventually(lambda: not is_up(one, two))
         one.network.call(2, 7, b"?", answers.append)
         one.network.call(99, 7, b"?", answers.append)
         assert [type(answer) for answer in answers[1:]] == [NotAskedError, NotAskedError]
@@ -146,7 +147,7 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         one.start(stranger)
         stranger.start(one)
         reason = "cluster ID mismatch: member 2 belongs to cluster bad, this member to c0ffee"
-        await until(lambda: reason in caplog.text and "member 1 refuses this member" in caplog.text)
+        await eventually(lambda: reason in caplog.text and "member 1 refuses this member" in caplog.text)
         assert not is_up(stranger, one)
         assert not is_up(one, stranger)
     finally:
@@ -194,12 +195,12 @@ async def test_a_removed_member_is_told_so() -> None:
     async with cluster() as (one, two):
         one.removed.add(2)
         one.network.set_peers({})
-        await until(lambda: not is_up(two, one) or two.was_removed)
+        await eventually(lambda: not is_up(two, one) or two.was_removed)
         await two.network.stop()
         again = Member(2, url=two.url)
         again.start(one)
         try:
-            await until(lambda: again.was_removed)
+            await eventually(lambda: again.was_removed)
         finally:
             await again.network.stop()
 
@@ -209,10 +210,10 @@ async def test_a_member_that_is_not_known_yet_is_answered_where_it_says() -> Non
     try:
         old.start()
         new.start(old)
-        await until(lambda: is_up(old, new))
+        await eventually(lambda: is_up(old, new))
         old.network.set_peers({})  # a change that does not concern it
         old.network.send([append(old, new, 1, b"welcome")])
-        await until(lambda: new.messages)
+        await eventually(lambda: new.messages)
     finally:
         await old.network.stop()
         await new.network.stop()
@@ -227,7 +228,7 @@ async def test_garbage_cuts_off_who_sends_it_and_nobody_else() -> None:
         assert await loop.sock_recv(sock, 1) == b""
         sock.close()
         two.network.send([append(two, one, 1, b"fine")])
-        await until(lambda: one.messages)
+        await eventually(lambda: one.messages)
 
 
 async def test_a_member_that_does_not_read_fills_its_own_queue_only(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -245,7 +246,7 @@ async def test_a_member_that_does_not_read_fills_its_own_queue_only(monkeypatch:
             sock, _ = await loop.sock_accept(deaf)
             await loop.sock_recv(sock, 65536)
             await loop.sock_sendall(sock, b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
-            await until(lambda: is_up(one, three) and is_up(one, two))
+            await eventually(lambda: is_up(one, three) and is_up(one, two))
             sent = 0
             while not one.lost:
                 one.network.send([append(one, three, 1, b"x" * 500_000)])
@@ -254,7 +255,7 @@ async def test_a_member_that_does_not_read_fills_its_own_queue_only(monkeypatch:
                 await asyncio.sleep(0)
             assert set(one.lost) == {3}
             one.network.send([append(one, two, 1, b"fine")])
-            await until(lambda: two.messages)
+            await eventually(lambda: two.messages)
             sock.close()
         finally:
             await one.network.stop()
@@ -312,7 +313,7 @@ async def test_a_round_trip_is_measured(monkeypatch: pytest.MonkeyPatch, caplog:
             assert isinstance(histograms, dict)
             return sum(histograms[("2",)].counts)
 
-        await until(lambda: measured() > 3)
+        await eventually(lambda: measured() > 3)
         sent = one.network.samples()["etcd_network_peer_sent_bytes_total"]
         received = two.network.samples()["etcd_network_peer_received_bytes_total"]
         assert isinstance(sent, dict)
@@ -325,13 +326,13 @@ async def test_news_of_a_commit_goes_along_with_entries_or_alone_after_a_moment(
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
-        await until(lambda: two.messages)
+        await eventually(lambda: two.messages)
         assert two.messages == [news]
         one.network.send_soon([news])
         one.network.send([append(one, two, 6, b"more")])
         await asyncio.sleep(2 * limits.PEER_NEWS_SECONDS)  # it would go out now
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
-        await until(lambda: two.messages[-1].type is MessageType.HEARTBEAT)
+        await eventually(lambda: two.messages[-1].type is MessageType.HEARTBEAT)
         assert [message.type for message in two.messages[1:]] == [MessageType.APPEND, MessageType.HEARTBEAT]
         assert two.messages[1].entries
 

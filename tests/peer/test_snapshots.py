@@ -10,7 +10,8 @@ import pytest
 from kvserver.peer import codec
 from kvserver.peer.dial import upgrade
 from kvserver.peer.identity import SNAPSHOTS_PATH
-from tests.peer.members import Taker, append, cluster, is_up, snapshot_message, until, url_of
+from tests.peer.members import Taker, append, cluster, is_up, snapshot_message, url_of
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
@@ -29,14 +30,14 @@ async def test_a_snapshot_arrives_whole_while_messages_pass_it(monkeypatch: pyte
         chunks = [bytes([number]) * 300_000 for number in range(40)]
         done: list[bool] = []
         one.network.send_snapshot(message, iter(chunks), done.append)
-        await until(lambda: two.takers)
+        await eventually(lambda: two.takers)
         for index in range(1, 6):  # the disk stands still, the messages do not
             one.network.send([append(one, two, index, b"beside")])
-            await until(lambda index=index: len(two.messages) == index)
+            await eventually(lambda index=index: len(two.messages) == index)
         assert not done
         assert not two.installed
         gate.set()
-        await until(lambda: done)
+        await eventually(lambda: done)
         assert done == [True]
         assert two.takers[0].chunks == chunks
         assert two.takers[0].is_durable
@@ -48,7 +49,7 @@ async def test_a_snapshot_that_is_not_wanted_is_refused() -> None:
         two.takes_snapshots = False
         done: list[bool] = []
         one.network.send_snapshot(snapshot_message(one, two), iter([b"x"]), done.append)
-        await until(lambda: done)
+        await eventually(lambda: done)
         assert done == [False]
         assert not two.installed
 
@@ -59,7 +60,7 @@ async def test_a_snapshot_to_nobody_fails() -> None:
         message.to_id = 99
         done: list[bool] = []
         one.network.send_snapshot(message, iter([b"x"]), done.append)
-        await until(lambda: done)
+        await eventually(lambda: done)
         assert done == [False]
 
 
@@ -69,12 +70,12 @@ async def test_a_snapshot_that_breaks_off_is_forgotten(ending: str) -> None:
         stream = await upgrade(two.url, SNAPSHOTS_PATH, one.identity.headers(2), one.credentials)
         await stream.write(codec.MessageEncoder().encode(snapshot_message(one, two)))
         await stream.write(codec.encode_frame(codec.CHUNK, b"one"))
-        await until(lambda: two.takers and two.takers[0].chunks)
+        await eventually(lambda: two.takers and two.takers[0].chunks)
         if ending == "closed":
             stream.close()
         else:
             await stream.write(codec.encode_frame(codec.END, (2).to_bytes(8, "little")))
-        await until(lambda: two.takers[0].is_aborted)
+        await eventually(lambda: two.takers[0].is_aborted)
         assert not two.takers[0].is_durable
         assert not two.installed
         stream.close()
@@ -85,8 +86,8 @@ async def test_a_snapshot_goes_where_the_member_was_reached() -> None:
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))  # and does not listen
             one.network.set_peers({2: (url_of(nobody.getsockname()[1]), two.url)})
-            await until(lambda: is_up(one, two))
+            await eventually(lambda: is_up(one, two))
             done: list[bool] = []
             one.network.send_snapshot(snapshot_message(one, two), iter([b"x"]), done.append)
-            await until(lambda: done)
+            await eventually(lambda: done)
         assert done == [True]

@@ -12,8 +12,9 @@ import pytest
 
 from kvserver.security.settings import Generated, TlsSettings
 from tests.peer import members
-from tests.peer.members import Member, append, connected, is_up, until, url_of
+from tests.peer.members import Member, append, connected, is_up, url_of
 from tests.support.certificates import Pair, TestAuthority
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -42,12 +43,12 @@ async def test_a_stranger_is_refused_and_both_sides_say_why(
     stranger = replace(settings, cert_file=str(pair.cert), key_file=str(pair.key))
     async with AsyncExitStack() as stack:
         one, two = await start(stack, monkeypatch, (settings, stranger))
-        await until(
+        await eventually(
             lambda: (
                 "the certificate of the other side is refused: unable to get local issuer certificate" in caplog.text
             )
         )
-        await until(lambda: "does not know the authority of this side's certificate" in caplog.text)
+        await eventually(lambda: "does not know the authority of this side's certificate" in caplog.text)
         assert not is_up(one, two)
         assert not is_up(two, one)
 
@@ -61,7 +62,7 @@ async def test_a_certificate_for_another_machine_is_refused_unless_the_check_is_
     elsewhere = showing(side, authority.client("elsewhere", "127.0.0.9"))
     async with AsyncExitStack() as stack:
         one, two = await start(stack, monkeypatch, (side, elsewhere))
-        await until(lambda: "is for another machine than the one it comes from" in caplog.text)
+        await eventually(lambda: "is for another machine than the one it comes from" in caplog.text)
         assert "--peer-skip-client-san-verification" in caplog.text
         assert not is_up(two, one)
     async with AsyncExitStack() as stack:
@@ -84,7 +85,7 @@ async def test_members_that_make_their_certificates_speak_to_each_other(
         one, two = await start(stack, monkeypatch, sides)
         await connected(one, two)
         one.network.send([append(one, two, 1, b"hidden")])
-        await until(lambda: two.messages)
+        await eventually(lambda: two.messages)
 
 
 async def test_a_member_moves_from_a_plain_url_to_an_encrypted_one_of_the_same_port(
@@ -100,13 +101,13 @@ async def test_a_member_moves_from_a_plain_url_to_an_encrypted_one_of_the_same_p
         await connected(one, two)
         port = int(two.url.rpartition(":")[2])
         one.network.set_peers({2: (url_of(port),)})  # "member update", before the member itself has changed
-        await until(lambda: f"does not answer at {url_of(port)} yet" in caplog.text)
+        await eventually(lambda: f"does not answer at {url_of(port)} yet" in caplog.text)
         one.network.send([append(one, two, 1, b"still plain")])
-        await until(lambda: two.messages)
+        await eventually(lambda: two.messages)
         await two.network.stop()
         again = Member(2, url=url_of(port))
         again.start(one)
         stack.push_async_callback(again.network.stop)
-        await until(lambda: f"member 2 is connected at {url_of(port)}" in caplog.text)
+        await eventually(lambda: f"member 2 is connected at {url_of(port)}" in caplog.text)
         one.network.send([append(one, again, 2, b"encrypted")])
-        await until(lambda: again.messages)
+        await eventually(lambda: again.messages)

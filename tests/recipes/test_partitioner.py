@@ -14,6 +14,7 @@ from recipes.partitioner.dealer import Assignment, deal
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
 
 SECONDS = 30
 NAME = "billing"
@@ -127,10 +128,10 @@ async def test_a_partition_says_why_it_was_lost_also_after_its_release(kv: Clien
 async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: Connect) -> None:
     async with member(kv, 2) as first, member(await connect(), 2) as second:
         running = [asyncio.ensure_future(each.run(until_revoked)) for each in (first, second)]
-        await until(lambda: len(first.owned) == len(second.owned) == 1)
+        await eventually(lambda: len(first.owned) == len(second.owned) == 1)
         generation = first.generation
         await kv.delete(f"partitions/{NAME}/members/{second.member}")
-        await until(lambda: first.generation > generation + 1 and len(first.owned) == len(second.owned) == 1)
+        await eventually(lambda: first.generation > generation + 1 and len(first.owned) == len(second.owned) == 1)
         await stop(*running)
 
 
@@ -194,12 +195,6 @@ async def until_revoked(partition: Partition) -> None:
     await partition.revoked.wait()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SECONDS):
-        while not condition():  # noqa: ASYNC110 - conditions over several members, which tell nobody
-            await asyncio.sleep(0.01)
-
-
 async def stop(*tasks: asyncio.Future[None]) -> None:
     for task in tasks:
         task.cancel()
@@ -218,7 +213,7 @@ async def test_run_cancels_work_that_does_not_drain(kv: Client, connect: Connect
             raise
 
     async with member(kv, 2) as first:
-        await until(lambda: len(first.owned) == 2)
+        await eventually(lambda: len(first.owned) == 2)
         running = asyncio.ensure_future(first.run(stubborn, drain=0.01))
         async with member(await connect(), 2) as second:
             await take(second, 1)
@@ -286,10 +281,10 @@ async def test_never_two_owners(kv: Client, connect: Connect) -> None:
             crashed.add(step)
             await expire_session(rng.choice(list(members))._session)
         if rng.random() < 0.5:
-            await until(settled)
+            await eventually(settled)
         for running in members.values():
             assert not running.done(), running.exception()
-    await until(settled)
+    await eventually(settled)
     assert all(accepted.values())
     for partitioner, running in members.items():
         await stop(running)

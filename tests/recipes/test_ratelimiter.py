@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterable
 from itertools import groupby
 
 import pytest
@@ -15,6 +14,7 @@ from recipes.ratelimiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Dema
 from recipes.testing import EmbeddedNode
 from tests.recipes.conftest import Connect
 from tests.support.platforms import needs_fork
+from tests.support.waiting import eventually
 
 SECONDS = 30
 LIMIT = 100.0
@@ -101,12 +101,6 @@ def test_wishes_change_rarely() -> None:
 # processes
 
 
-async def until(condition: Iterable[None]) -> None:
-    async with asyncio.timeout(SECONDS):
-        for _ in condition:
-            await asyncio.sleep(0.01)
-
-
 @pytest.mark.asyncio
 async def test_several_processes_keep_one_limit(connect: Connect) -> None:
     limiters = [RateLimiter(await connect(), "api", 100) for _ in range(3)]
@@ -133,17 +127,17 @@ async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Clie
 
     async with RateLimiter(kv, "api", 1000) as busy, RateLimiter(await connect(), "api", 1000) as idle:
         first = asyncio.create_task(work(busy))
-        await until(None for _ in iter(lambda: busy.share < 900, False))
+        await eventually(lambda: busy.share >= 900)
         assert busy.share + idle.share <= 1000
         second = asyncio.create_task(work(idle))
-        await until(None for _ in iter(lambda: idle.share < 499, False))
+        await eventually(lambda: idle.share >= 499)
         assert busy.share == idle.share == 500
         written = [item.version for item in await kv.range("limits/api/", prefix=True)]
         assert max(written) <= 3  # though there were hundreds of calls
         second.cancel()
         await asyncio.wait({second})
         await idle.close()
-        await until(None for _ in iter(lambda: busy.share < 999, False))
+        await eventually(lambda: busy.share >= 999)
         first.cancel()
         await asyncio.wait({first})
 
@@ -255,6 +249,6 @@ def test_calls_that_were_saved_shrink_with_the_share() -> None:
 @pytest.mark.asyncio
 async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async with RateLimiter(kv, "alerts", 0.01) as limiter:
-        await until(iter(lambda: bool(limiter._wishes), True))
+        await eventually(lambda: limiter._wishes)
         monkeypatch.setattr("recipes.ratelimiter.now", lambda: now() + 101)
         assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import time
 import urllib.request
 from base64 import b64encode
-from collections.abc import Callable
 
 import pytest
 
@@ -14,18 +12,10 @@ from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.released.checkout import FIRST, SECOND, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+from tests.support.waiting import until
 from tests.support.writing import writing
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
-
-SECONDS_MAX = 60.0
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + SECONDS_MAX
-    while not condition():
-        assert time.monotonic() < deadline, what
-        time.sleep(0.05)
 
 
 def cluster_version(member: MemberProcess) -> str:

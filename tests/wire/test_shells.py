@@ -25,6 +25,7 @@ from kvserver.wire.server import (
     StreamMethod,
     UnaryMethod,
 )
+from tests.support.waiting import eventually
 from tests.wire.raw import PREFACE, Chat, frame, settings
 
 
@@ -103,12 +104,6 @@ async def connected(service: Service, **options: object) -> AsyncIterator[GrpcCo
         await connection.close()
 
 
-async def _until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(5):
-        while not condition():  # noqa: ASYNC110 - what is awaited has no event of its own
-            await asyncio.sleep(0.001)
-
-
 @both_loops
 async def test_calls_and_counters() -> None:
     async with serving() as service, connected(service) as client:
@@ -128,7 +123,7 @@ async def test_calls_and_counters() -> None:
         assert service.server.connection_count == 1
         assert service.peers[0].startswith("127.0.0.1:")
         held.cancel()
-        await _until(lambda: service.server.stream_count == 0)
+        await eventually(lambda: service.server.stream_count == 0)
     assert service.closed == 1
 
 
@@ -136,7 +131,7 @@ async def test_calls_and_counters() -> None:
 async def test_answers_given_later_leave_in_one_write_a_connection() -> None:
     async with serving() as service, connected(service) as client:
         futures = [client.unary(b"/test.Echo/Hold", b"") for _ in range(500)]
-        await _until(lambda: len(service.held) == 500)
+        await eventually(lambda: len(service.held) == 500)
         writes: list[int] = []
         transport = service.held[0][0]._transport  # type: ignore[attr-defined]
 
@@ -203,7 +198,7 @@ async def test_cancel_reaches_the_server() -> None:
         with pytest.raises(GrpcError) as caught:
             await reader
         assert caught.value.code == Code.CANCELLED
-        await _until(lambda: "closed" in service.chats[0].events)
+        await eventually(lambda: "closed" in service.chats[0].events)
 
 
 @both_loops
@@ -219,7 +214,7 @@ async def test_deadlines() -> None:
         assert caught.value.code == Code.DEADLINE_EXCEEDED
         assert not slow.done()
         slow.cancel()
-        await _until(lambda: service.server.stream_count == 0)
+        await eventually(lambda: service.server.stream_count == 0)
         assert service.held[-1][2].timeout_seconds == pytest.approx(0.02)
 
 
@@ -228,16 +223,16 @@ async def test_a_reader_that_stops_is_felt_by_the_producer_and_felt_again_when_i
     """Both a full stream window and, with many streams, a full socket."""
     async with serving() as service, connected(service) as client:
         streams: list[ClientStream] = [client.stream(b"/test.Echo/Chat") for _ in range(3)]
-        await _until(lambda: len(service.chats) == 3)
+        await eventually(lambda: len(service.chats) == 3)
         for chat in service.chats:
             for _ in range(40):
                 chat.stream.send(bytes(100_000))
-        await _until(lambda: all(1 << 20 < chat.stream.buffered_bytes < 4 << 20 for chat in service.chats))
+        await eventually(lambda: all(1 << 20 < chat.stream.buffered_bytes < 4 << 20 for chat in service.chats))
         assert all("drained" not in chat.events for chat in service.chats)
         for stream in streams:
             for _ in range(40):
                 assert len(await stream.recv() or b"") == 100_000
-        await _until(lambda: all("drained" in chat.events for chat in service.chats))
+        await eventually(lambda: all("drained" in chat.events for chat in service.chats))
         assert await client.unary(b"/test.Echo/Echo", b"alive") == b"alive"
 
 
@@ -255,7 +250,7 @@ async def test_a_client_that_never_reads_is_bounded_and_others_go_on() -> None:
         for number in range(200):
             head = frame(1, 4, 2 * number + 1, block)
             await loop.sock_sendall(sock, head + frame(0, 1, 2 * number + 1, b"\0\0\0\0\0"))
-        await _until(lambda: len(service.held) == 200)
+        await eventually(lambda: len(service.held) == 200)
         conn = service.held[0][0]
         for _, stream_id, _, _ in service.held:
             conn.respond(stream_id, bytes(300_000))
@@ -264,7 +259,7 @@ async def test_a_client_that_never_reads_is_bounded_and_others_go_on() -> None:
         assert conn._paused
         assert await other.unary(b"/test.Echo/Echo", b"fine") == b"fine"
         sock.close()
-        await _until(lambda: service.closed == 1)
+        await eventually(lambda: service.closed == 1)
 
 
 @both_loops
@@ -274,7 +269,7 @@ async def test_shutdown_lets_calls_end_and_turns_new_ones_away() -> None:
         held = client.unary(b"/test.Echo/Hold", b"")
         await service.held_event.wait()
         stopping = asyncio.ensure_future(service.server.shutdown(5))
-        await _until(lambda: client.closed)
+        await eventually(lambda: client.closed)
         with pytest.raises(GrpcError) as caught:
             await client.unary(b"/test.Echo/Echo", b"")
         assert (caught.value.code, caught.value.sent) == (Code.UNAVAILABLE, False)
@@ -344,7 +339,7 @@ async def test_a_peer_at_fault_reads_why(caplog: pytest.LogCaptureFixture) -> No
         data = await reader.read()
         assert b"DATA on stream 0" in data
         writer.close()
-        await _until(lambda: service.closed == 1)
+        await eventually(lambda: service.closed == 1)
     assert any("PROTOCOL_ERROR: DATA on stream 0" in record.getMessage() for record in caplog.records)
 
 
@@ -373,7 +368,7 @@ async def test_closing_fails_open_calls() -> None:
         with pytest.raises(GrpcError):
             await held
         await client.close()
-        await _until(lambda: service.closed == 1)
+        await eventually(lambda: service.closed == 1)
 
 
 def test_a_connection_lost_while_connecting_is_given_up_is_no_unseen_failure(monkeypatch: pytest.MonkeyPatch) -> None:

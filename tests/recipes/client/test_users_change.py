@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from recipes.ctl.core import transport
 from recipes.ctl.core.following import next_events
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -81,17 +82,11 @@ async def changes(root: Client) -> AsyncIterator[str]:
     yield "all tokens replaced"
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(SECONDS):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
-
-
 async def renewed(session: Session) -> None:
     asked_at, clock = now(), session._clock
     assert clock is not None
     session.probe()
-    await until(lambda: clock.acknowledged_at >= asked_at)
+    await eventually(lambda: clock.acknowledged_at >= asked_at)
 
 
 async def test_a_running_program_loses_nothing(root: Client, app: Client) -> None:
@@ -114,7 +109,7 @@ async def test_a_running_program_loses_nothing(root: Client, app: Client) -> Non
         timetable = tasks.create_task(follow_timetable())
         waiter = Lock(app, "job", ttl=SECONDS)
         waiting = tasks.create_task(waiter.acquire())
-        await until(lambda: fires)
+        await eventually(lambda: fires)
         async for change in changes(root):
             made.append(change)
             async with app.watch("news") as late:  # on the stream that was opened before the change
@@ -122,12 +117,12 @@ async def test_a_running_program_loses_nothing(root: Client, app: Client) -> Non
                 await app.put("news", change)
                 assert (await late.next(SECONDS)).text == (await news.next(SECONDS)).text == change
             await queue.put(change)
-            await until(lambda: len(handled) >= len(made))
+            await eventually(lambda: len(handled) >= len(made))
             await view.wait_for(lambda seen: "news" in seen and seen["news"].text == made[-1], timeout=SECONDS)
             assert await app.txn(when=[held.guard()])
             assert not waiting.done()
         fires.clear()
-        await until(lambda: fires)
+        await eventually(lambda: fires)
         assert handled == made
         for task in (worker, timetable, waiting):
             assert task.cancel()

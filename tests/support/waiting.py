@@ -1,0 +1,39 @@
+"""Waiting for a state that announces itself to nobody, by looking again and again.
+
+The deadline only ends a test that would hang. It says nothing about how fast anything is, and is long enough for a
+machine that gives a process no time for seconds. The last look comes after the deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable
+
+SECONDS_MAX = 60.0
+
+
+def until(condition: Callable[[], object], what: str | Callable[[], str] = "it never came true") -> None:
+    """Block until ``condition`` returns something true; ``what`` is the text of the failure, or returns it."""
+    deadline = time.monotonic() + SECONDS_MAX
+    while True:
+        is_last = time.monotonic() > deadline
+        if condition():
+            return
+        if is_last:
+            raise AssertionError(what() if callable(what) else what)
+        time.sleep(0.05)
+
+
+async def eventually(condition: Callable[[], object]) -> None:
+    """Let the loop run until ``condition`` returns something true. What it returns is awaited, if it can be."""
+    deadline = time.monotonic() + SECONDS_MAX
+    while True:
+        is_last = time.monotonic() > deadline
+        found = condition()
+        if await found if inspect.isawaitable(found) else found:
+            return
+        if is_last:
+            raise AssertionError("it never came true")
+        await asyncio.sleep(0.005)
