@@ -1,4 +1,4 @@
-"""The two servers of the differential suite, one of each for the whole run.
+"""The two servers of the differential suite, one of each for a file.
 
 ``DIFFERENTIAL_OURS=genuine`` compares genuine etcd with itself, which shows that everything that has to differ is
 masked.
@@ -16,7 +16,7 @@ from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def pair() -> Iterator[Pair]:
     """Both servers, running."""
     ours_is_genuine = os.environ.get("DIFFERENTIAL_OURS") == "genuine"

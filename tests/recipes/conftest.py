@@ -1,5 +1,8 @@
 """Every test of the recipes runs on genuine etcd and on our node: fixtures ``endpoint`` and ``kv``.
 
+Each file has its own servers, and each test its own namespace. Leases belong to no namespace, so they are revoked
+before each test.
+
 With ``RECIPES_THROUGH_GRPC_PROXY=1`` in the environment both are reached through ``etcd grpc-proxy``, and only tests
 that come to it run.
 """
@@ -19,7 +22,7 @@ import pytest_asyncio
 
 from recipes import Client
 from recipes.testing import EmbeddedNode
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_all
 from tests.released.checkout import FIRST, checkout
 from tests.support.etcd import ETCDCTL, GenuineEtcd, newest
 from tests.support.grpcproxy import GrpcProxy
@@ -49,7 +52,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item not in others]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def _shared_etcd() -> Iterator[GenuineEtcd]:
     with GenuineEtcd(release=newest() if THROUGH_PROXY else None, args=["--unsafe-no-fsync"]) as process:
         yield process
@@ -57,21 +60,29 @@ def _shared_etcd() -> Iterator[GenuineEtcd]:
 
 @pytest.fixture
 def etcd(_shared_etcd: GenuineEtcd) -> Iterator[GenuineEtcd]:
-    """Genuine etcd for the whole run; if it dies in a test, its log is shown there and the next test has it again."""
+    """Genuine etcd without leases; if it dies in a test, its log is shown there and the next test has it again."""
     if _shared_etcd.returncode is not None:
         _shared_etcd.start()
+    revoke_all(_shared_etcd.endpoint)
     yield _shared_etcd
     if _shared_etcd.returncode is not None:
         print(f"etcd ended with {_shared_etcd.returncode}; its log:\n{_shared_etcd.log_tail()}", file=sys.stderr)
 
 
-@pytest.fixture(scope="session")
-def node() -> Iterator[EmbeddedNode]:
+@pytest.fixture(scope="module")
+def _shared_node() -> Iterator[EmbeddedNode]:
     with EmbeddedNode() as embedded:
         yield embedded
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
+def node(_shared_node: EmbeddedNode) -> EmbeddedNode:
+    """Our node, without leases."""
+    revoke_all(_shared_node.endpoint)
+    return _shared_node
+
+
+@pytest.fixture(scope="module")
 def _proxies() -> Iterator[dict[str, GrpcProxy]]:
     """A proxy for each server that was asked for."""
     with ExitStack() as stack:

@@ -1,8 +1,12 @@
-"""Telling leases that were left behind from those that clients of this process keep for their next lock."""
+"""Leases that tests left behind, and those that clients of this process keep for their next lock."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection
 
 from recipes.client.keepalive import LeaseKeeper
 from recipes.client.spare_leases import Spare, SpareLeases
@@ -14,6 +18,19 @@ _keep, _take = SpareLeases.keep, SpareLeases.take
 def in_use(leases: Iterable[int]) -> set[int]:
     """Return those of the leases that are not spare, nor being revoked as spare ones."""
     return set(leases) - _spare
+
+
+def revoke_all(endpoint: str) -> None:
+    """Revoke every lease of a server."""
+    with closing(HTTPConnection(endpoint, timeout=30)) as gateway:
+        gateway.request("POST", "/v3/lease/leases", b"{}")
+        listed = json.load(gateway.getresponse())
+        assert "header" in listed, listed
+        for lease in listed.get("leases", ()):
+            gateway.request("POST", "/v3/lease/revoke", json.dumps(lease))
+            answer = gateway.getresponse()
+            text = answer.read()
+            assert answer.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND), text  # it may have expired meanwhile
 
 
 def _keep_noted(self: SpareLeases, ttl: int, keeper: LeaseKeeper, granted_at: float) -> bool:

@@ -134,8 +134,8 @@ async def test_the_end_is_recorded_though_the_lease_for_its_record_is_gone(kv: C
         async with once:
             assert once.mine
         assert await once.is_done()
-        (lease,) = in_use(await kv.leases())
-        await kv.revoke_lease(lease)
+        record = await kv.get(f"once/{NAME}/record")
+        await kv.revoke_lease(record.lease_id)
         assert not await once.is_done()
 
 
