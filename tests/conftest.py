@@ -20,8 +20,9 @@ from tests.support.etcd import OLD, newest
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell starts background commands so, and programs inherit it
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-settings.register_profile("busy machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("busy machine")
+settings.register_profile("explore", derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
+settings.load_profile("seeded")
 
 pytest_plugins = ["tests.support.crashes"]
 
