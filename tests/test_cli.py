@@ -21,6 +21,7 @@ import pytest
 from kvserver.cli import ConsoleFormatter, JsonFormatter, help_text, main, set_up_logging, version_text
 from kvserver.config import FLAGS
 from kvserver.errors import StartupError
+from tests.support.processes import free_port
 
 pytestmark = pytest.mark.processes
 
@@ -33,13 +34,6 @@ def run(*argv: str, cwd: Path | None = None, **environ: str) -> subprocess.Compl
     return subprocess.run(
         [*COMMAND, *argv], capture_output=True, text=True, timeout=30, cwd=cwd, env={**CLEAN, **environ}, check=False
     )
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 @contextmanager

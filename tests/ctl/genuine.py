@@ -6,7 +6,6 @@ import io
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -23,19 +22,11 @@ from recipes.ctl.admin.tree import RECIPES
 from recipes.ctl.cli import main
 from recipes.ctl.sidecar.tree import SIDECARS
 from tests.support.etcd import newest
+from tests.support.processes import free_port
 
 START_SECONDS = 20.0
 STEP_SECONDS = 20.0
 CLEAN_ENVIRON = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD", "KVCTL"))}
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that are free now."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports
 
 
 def ports_with_long_ids() -> tuple[int, int]:
@@ -45,7 +36,7 @@ def ports_with_long_ids() -> tuple[int, int]:
     servers would differ by chance.
     """
     while True:
-        client_port, peer_port = free_ports(2)
+        client_port, peer_port = free_port(), free_port()
         member_id = member_id_of([f"http://127.0.0.1:{peer_port}"], "etcd-cluster")
         if min(member_id, cluster_id_of([member_id])) >= 1 << 60:
             return client_port, peer_port

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 import urllib.request
@@ -15,6 +14,7 @@ import pytest
 
 from recipes.sync import Client, ConfigStore, Registry
 from recipes.testing import EmbeddedNode
+from tests.support.processes import free_port
 
 pytestmark = pytest.mark.processes
 
@@ -23,9 +23,7 @@ SECONDS = 60
 
 
 def free_address() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 def environment(node: EmbeddedNode, directory: Path, **others: str) -> dict[str, str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import http.client
 import os
+import random
 import shutil
 import signal
 import socket
@@ -16,8 +17,9 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from types import TracebackType
@@ -35,18 +37,41 @@ FAULT_EXIT_CODES = {
 START_SECONDS_MAX = 30.0
 STOP_SECONDS_MAX = 10.0
 
-_handed_out: set[int] = set()
+_PORT_BLOCKS = range(12_000, 32_000, 100)
+"""Below the ports that systems choose for connections and for ``bind`` to port 0."""
+
+
+def _bound(port: int) -> socket.socket | None:
+    """Return a socket that holds a loopback port; None if the port cannot be had."""
+    holder = socket.socket()
+    try:
+        holder.bind(("127.0.0.1", port))
+    except OSError:
+        holder.close()
+        return None
+    return holder
+
+
+def _own_ports() -> Iterator[int]:
+    """Yield free ports. A block belongs to the process that holds its first port, until that process ends."""
+    for first in random.SystemRandom().sample(_PORT_BLOCKS, len(_PORT_BLOCKS)):
+        if (claim := _bound(first)) is None:
+            continue
+        atexit.register(claim.close)
+        for port in range(first + 1, first + _PORT_BLOCKS.step):
+            if (probe := _bound(port)) is not None:
+                probe.close()
+                yield port
+    raise OSError(f"all ports from {_PORT_BLOCKS.start} to {_PORT_BLOCKS.stop} are taken or were handed out")
+
+
+_ports, _ports_lock = _own_ports(), threading.Lock()
 
 
 def free_port() -> int:
-    """Return a loopback port that nobody listens on, and none that was answered before."""
-    while True:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port: int = probe.getsockname()[1]
-        if port not in _handed_out:
-            _handed_out.add(port)
-            return port
+    """Return a free loopback port that no other test gets, even while its server is down."""
+    with _ports_lock:
+        return next(_ports)
 
 
 @cache

@@ -10,7 +10,6 @@ import asyncio
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -28,6 +27,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
+from tests.support.processes import free_port
 from tests.wire.raw import Chat, message
 
 pytestmark = pytest.mark.processes
@@ -452,11 +452,7 @@ def test_our_client_on_genuine_etcd(tmp_path: Path) -> None:
     etcd = Path(sys.executable).with_name("etcd")
     if not etcd.exists():
         pytest.skip("etcd is not installed")
-    ports = []
-    for _ in range(2):
-        with socket.socket() as sock:
-            sock.bind(("127.0.0.1", 0))
-            ports.append(sock.getsockname()[1])
+    ports = free_port(), free_port()
     client_url, peer_url = (f"http://127.0.0.1:{port}" for port in ports)
     process = subprocess.Popen(
         [
