@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes import Client, ClientError, Queue
+from recipes import Client, ClientError, Put, Queue, Txn
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 
@@ -26,7 +26,15 @@ def small(request: pytest.FixtureRequest) -> Iterator[str]:
         yield process.endpoint
 
 
+async def use_up_the_rest(kv: Client) -> None:
+    """Despite its alarm, etcd takes puts in nested txns, such as claims, until its file has outgrown the quota."""
+    with pytest.raises(ClientError, match="space exceeded"):
+        while True:
+            await kv.txn(then=[Txn(then=[Put("ballast", LETTER)])])
+
+
 async def make_room(kv: Client) -> None:
+    await kv.delete("ballast")
     await kv.delete("queues/mail/ready/", prefix=True)
     await kv.compact((await kv.range("x")).revision, physical=True)
     await kv.maintenance.defragment()
@@ -47,6 +55,7 @@ async def test_a_queue_goes_on_once_there_is_room(small: str) -> None:
                     put += 1
             stored = await kv.range("queues/mail/ready/", prefix=True, count_only=True)
             assert stored.count == put + 1  # what was refused is not there
+            await use_up_the_rest(kv)
             acknowledging = asyncio.ensure_future(job.ack())
             waiting = asyncio.ensure_future(jobs.claim())
             await asyncio.wait({waiting}, timeout=0.5)
