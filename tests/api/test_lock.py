@@ -18,6 +18,7 @@ from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.conventions import prefix_end
 from kvserver.proto.lock_pb2 import LockRequest, UnlockRequest
 from kvserver.server import Server
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -50,7 +51,7 @@ async def keys_below(node: NodeService, prefix: bytes) -> list[bytes]:
 
 async def wait_for_keys(node: NodeService, prefix: bytes, count: int) -> None:
     """Wait until so many keys are below a prefix."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         while len((found := await range_below(node, prefix)).kvs) != count:
             async with Events(node) as events:
                 events.watch(prefix, prefix_end(prefix), found.header.revision + 1)
@@ -118,7 +119,7 @@ async def test_a_waiter_that_leaves_leaves_no_key_and_the_next_one_gets_its_turn
     assert await keys_below(node, b"m/") == [b"m/1", b"m/3"]
     assert not third.done()
     await lock.unlock(node, UnlockRequest(key=b"m/1"))
-    assert (await asyncio.wait_for(third, 5)).key == b"m/3"
+    assert (await asyncio.wait_for(third, SECONDS_MAX)).key == b"m/3"
 
 
 async def test_a_waiter_whose_lease_ends_gets_no_lock(server: Server) -> None:
@@ -131,7 +132,7 @@ async def test_a_waiter_whose_lease_ends_gets_no_lock(server: Server) -> None:
     await revoke(node, 2)
     await lock.unlock(node, UnlockRequest(key=b"m/1"))
     with pytest.raises(KvError, match="mutex: session is expired"):
-        await asyncio.wait_for(waiter, 5)
+        await asyncio.wait_for(waiter, SECONDS_MAX)
 
 
 async def test_the_end_of_the_owners_lease_frees_the_lock(server: Server) -> None:
@@ -142,7 +143,7 @@ async def test_the_end_of_the_owners_lease_frees_the_lock(server: Server) -> Non
     waiter = locking(node, 2)
     await wait_for_keys(node, b"m/", 2)
     await revoke(node, 1)
-    assert (await asyncio.wait_for(waiter, 5)).key == b"m/2"
+    assert (await asyncio.wait_for(waiter, SECONDS_MAX)).key == b"m/2"
 
 
 async def test_a_lock_without_lease_gets_one_of_sixty_seconds(server: Server) -> None:
@@ -177,7 +178,7 @@ async def test_names_do_not_mix(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     await lock.lock(node, LockRequest(name=b"m", lease=1))
-    assert (await asyncio.wait_for(lock.lock(node, LockRequest(name=b"m/1", lease=1)), 5)).key == b"m/1/1"
+    assert (await asyncio.wait_for(lock.lock(node, LockRequest(name=b"m/1", lease=1)), SECONDS_MAX)).key == b"m/1/1"
 
 
 # -- over the wire ----------------------------------------------------------------------------------------------------
@@ -210,8 +211,11 @@ async def test_a_call_whose_deadline_passes_leaves_no_key(server: Server, channe
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await call(LockRequest(name=b"m"), timeout=0.2)
     assert raised.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-    await wait_for_keys(node, b"m/", 1)
-    assert await leases_of(node) == [1]
+
+    async def only_the_holder_is_left() -> bool:
+        return await leases_of(node) == [1] and len((await range_below(node, b"m/")).kvs) == 1
+
+    await eventually(only_the_holder_is_left)
 
 
 async def test_a_connection_that_is_lost_leaves_no_key(server: Server) -> None:
@@ -245,7 +249,7 @@ async def test_leadership_passes_on(server: Server) -> None:
     leading = await election.leader(node, election_pb2.LeaderRequest(name=b"e"))
     assert (leading.kv.value, leading.kv.create_revision) == (b"one", first.leader.rev)
     await election.resign(node, election_pb2.ResignRequest(leader=first.leader))
-    won = await asyncio.wait_for(second, 5)
+    won = await asyncio.wait_for(second, SECONDS_MAX)
     assert (won.leader.key, won.leader.lease) == (b"e/2", 2)
     with pytest.raises(KvError, match="election: not leader"):
         await election.proclaim(node, election_pb2.ProclaimRequest(leader=first.leader, value=b"late"))
@@ -263,7 +267,7 @@ async def test_a_candidate_whose_lease_ends_is_not_elected(server: Server) -> No
     await revoke(node, 2)
     await revoke(node, 1)
     with pytest.raises(KvError, match="election: session is expired") as raised:
-        await asyncio.wait_for(second, 5)
+        await asyncio.wait_for(second, SECONDS_MAX)
     assert raised.value.code == Code.UNKNOWN
 
 
@@ -283,13 +287,13 @@ async def test_observers_see_every_leader(server: Server, channel: grpc.aio.Chan
     for lease_id in (1, 2):
         await grant(node, lease_id)
     first = await campaigning(node, 1, b"one")
-    assert (await asyncio.wait_for(stream.read(), 5)).kv.value == b"one"
+    assert (await asyncio.wait_for(stream.read(), SECONDS_MAX)).kv.value == b"one"
     await election.proclaim(node, election_pb2.ProclaimRequest(leader=first.leader, value=b"uno"))
-    assert (await asyncio.wait_for(stream.read(), 5)).kv.value == b"uno"
+    assert (await asyncio.wait_for(stream.read(), SECONDS_MAX)).kv.value == b"uno"
     second = campaigning(node, 2, b"two")
     await wait_for_keys(node, b"e/", 2)
     await election.resign(node, election_pb2.ResignRequest(leader=first.leader))
     await second
-    seen = await asyncio.wait_for(stream.read(), 5)
+    seen = await asyncio.wait_for(stream.read(), SECONDS_MAX)
     assert (seen.kv.value, seen.kv.key) == (b"two", b"e/2")
     stream.cancel()

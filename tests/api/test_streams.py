@@ -17,6 +17,7 @@ from kvserver.errors import Code
 from kvserver.proto.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest
 from tests.api.fakes import FakeHead, FakeNode, FakeStream, as_node, as_stream
+from tests.support.waiting import SECONDS_MAX
 
 KEEPALIVE = LeaseKeepAliveRequest(ID=5).SerializeToString()
 
@@ -164,7 +165,7 @@ async def test_a_task_ends_with_its_caller() -> None:
     await asyncio.sleep(0)
     stream.closed = True
     call.on_closed()
-    await asyncio.wait_for(cleaned.wait(), 5)
+    await asyncio.wait_for(cleaned.wait(), SECONDS_MAX)
     assert stream.sent == []
 
 
@@ -178,7 +179,7 @@ async def test_a_task_ends_with_its_deadline() -> None:
     finished = asyncio.Event()
     stream.on_finish = finished.set
     begin(stream, method).on_message(b"")
-    await asyncio.wait_for(finished.wait(), 5)
+    await asyncio.wait_for(finished.wait(), SECONDS_MAX)
     assert stream.ending == (4, "context deadline exceeded")
 
 

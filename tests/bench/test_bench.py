@@ -147,9 +147,8 @@ async def test_calls_that_a_busy_machine_delays_are_still_asked_for_and_count_fr
             time.sleep(0.1)  # the machine has no time for the generator
         asked.append(due)
 
-    began = time.monotonic()
-    await paced.keep_pace(ask, 0.01, lambda due: due > began + 0.08)
-    assert 7 <= len(asked) <= 9
+    await paced.keep_pace(ask, 0.01, lambda due: bool(asked) and due > asked[0] + 0.075)
+    assert len(asked) == 8
     assert [round(later - due, 3) for due, later in itertools.pairwise(asked)] == [0.01] * (len(asked) - 1)
 
 

@@ -62,7 +62,7 @@ async def test_nobody_sees_a_write_that_did_not_become_durable(tmp_path: Path) -
     await server.start()
     seen: list[bytes] = []
     try:
-        async with Client(server.client_urls[0], timeout=2) as writer, Client(server.client_urls[0]) as reader:
+        async with Client(server.client_urls[0], timeout=30) as writer, Client(server.client_urls[0]) as reader:
             told = asyncio.Event()
 
             async def watch() -> None:

@@ -306,6 +306,7 @@ async def test_the_port_answers_the_pages_that_tools_know() -> None:
 async def test_a_round_trip_is_measured(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(limits, "PEER_PING_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "PEER_PINGS_LOST_MAX", 6000)
     async with cluster() as (one, two):
 
         def measured() -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Any
 
 import pytest
@@ -25,6 +25,7 @@ from recipes import (
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
+from tests.recipes.timeouts import short_timeout
 
 pytestmark = pytest.mark.asyncio
 
@@ -156,13 +157,16 @@ async def test_what_is_held_is_left_in_time_and_given_up_later(
 async def test_without_a_limit_the_clients_timeout_is_one(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str
 ) -> None:
-    async with Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
+    async with patient(proxy, namespace) as kv, AsyncExitStack() as holding:
+        await holding.enter_async_context(Lock(kv, "x", ttl=TTL))
+        session = await holding.enter_async_context(Session(kv, ttl=TTL))
+        fail()
         began = time.monotonic()
-        async with Lock(kv, "x", ttl=TTL), Session(kv, ttl=TTL) as session:
-            fail()
+        with short_timeout(kv, 0.3):
             with pytest.raises(Exception, match=r".") as caught:
                 await Lock(kv, "y", session=session).acquire()
             assert not isinstance(caught.value, AcquireTimeoutError)
+            await holding.aclose()
         assert time.monotonic() - began < ON_TIME
         proxy.drop()
         proxy.restore()
@@ -170,11 +174,12 @@ async def test_without_a_limit_the_clients_timeout_is_one(
 
 async def test_a_timeout_beyond_the_clients_is_used_up(proxy: FaultProxy, namespace: str, connect: Connect) -> None:
     proxy.cut()
-    async with Client(proxy.endpoint, namespace=namespace, timeout=0.1) as kv:
-        with pytest.raises(UnavailableError):
-            await Lock(kv, "x").acquire()
-        acquiring = asyncio.ensure_future(Lock(kv, "x", timeout=PATIENCE).__aenter__())
-        done, _ = await asyncio.wait({acquiring}, timeout=1)
+    async with patient(proxy, namespace) as kv:
+        with short_timeout(kv, 0.1):
+            with pytest.raises(UnavailableError):
+                await Lock(kv, "x").acquire()
+            acquiring = asyncio.ensure_future(Lock(kv, "x", timeout=PATIENCE).__aenter__())
+            done, _ = await asyncio.wait({acquiring}, timeout=1)
         assert not done
         proxy.restore()
         held = await asyncio.wait_for(acquiring, 30)

@@ -20,6 +20,7 @@ from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
 from tests.support.platforms import needs_signals
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -212,6 +213,7 @@ async def test_cancelled_while_the_outcome_is_unknown(endpoint: str, namespace: 
             await asyncio.wait({acquiring}, timeout=SECONDS)
         if not acquiring.cancelled():
             await lock.release()
+        await eventually(lambda: not kv._core.unfinished)  # a cancelled call does not wait long for its cleanup
         assert await queue(observer) == []
 
 

@@ -13,6 +13,7 @@ from recipes.client.clock import now
 from recipes.ratelimiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
 from recipes.testing import EmbeddedNode
 from tests.recipes.conftest import Connect
+from tests.recipes.timeouts import short_timeout
 from tests.support.platforms import needs_fork
 from tests.support.waiting import eventually
 
@@ -159,7 +160,7 @@ async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
 @pytest.mark.asyncio
 async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
     with EmbeddedNode() as node:
-        async with Client(node.endpoint, timeout=1) as kv:
+        async with Client(node.endpoint, timeout=SECONDS) as kv:
             limiter = await RateLimiter(kv, "api", 100, ttl=2).open()
             await limiter.acquire()
             node.stop()
@@ -167,7 +168,8 @@ async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
             for _ in range(300):  # longer than the session lives
                 await limiter.acquire()
             assert now() - began >= 2.8
-            await limiter.close()
+            with short_timeout(kv, 1):
+                await limiter.close()
 
 
 @pytest.mark.asyncio

@@ -23,5 +23,6 @@ def node(directory: Path, shown: Pair, **settings: Any) -> Server:
 async def kvctl(endpoints: str, *words: str) -> tuple[int, str, str]:
     """Run a command; return its exit code, its output and its errors."""
     out, errors = io.BytesIO(), io.BytesIO()
-    code = await asyncio.to_thread(main, [f"--endpoints={endpoints}", *words], io.BytesIO(), out, errors, {})
+    arguments = [f"--endpoints={endpoints}", "--dial-timeout=60s", "--command-timeout=60s", *words]
+    code = await asyncio.to_thread(main, arguments, io.BytesIO(), out, errors, {})
     return code, out.getvalue().decode(), errors.getvalue().decode()

@@ -13,11 +13,13 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Code
-from recipes import Client, Tls, UnavailableError
+from recipes import Client, Tls
 from recipes.ctl.core import settings, transport
+from tests.recipes.timeouts import why_unavailable
 from tests.security.secured import kvctl, node
 from tests.support.certificates import Pair, bare_certificate
 from tests.support.processes import refusing_port
+from tests.support.waiting import SECONDS_MAX
 
 SAME_NAME = "has the same name (subject) as its authority"
 
@@ -53,10 +55,8 @@ async def refusals(url: str, tls: Tls) -> tuple[str, str]:
     files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
     code, _, said = await kvctl(url, "put", "k", "v", *(f"--{flag}={path}" for flag, path in files.items() if path))
     assert code == 1
-    async with Client(url, tls=tls, timeout=1) as kv:
-        with pytest.raises(UnavailableError) as raised:
-            await kv.get("k")
-    return said, str(raised.value)
+    async with Client(url, tls=tls, dial_timeout=SECONDS_MAX) as kv:
+        return said, await why_unavailable(kv)
 
 
 @pytest.mark.asyncio

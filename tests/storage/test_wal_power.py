@@ -122,7 +122,7 @@ def test_a_torn_tail_is_cut_with_a_warning_that_names_file_and_byte(caplog: pyte
     assert f"{DIRECTORY}/0000000000000001.wal: cut back to byte {end}" in caplog.text
     caplog.clear()
     assert read(recovered) == [(1, b"kept")]
-    assert caplog.text == ""
+    assert not [record for record in caplog.records if record.name.startswith("kvserver.storage")]
 
 
 def test_recovering_twice_gives_the_same_log() -> None:

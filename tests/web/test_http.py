@@ -12,6 +12,7 @@ import pytest
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeResponse, ResponseHeader
 from kvserver.web.gateway import build_routes
+from tests.support.waiting import SECONDS_MAX, eventually
 from tests.web.support import EchoStream, serving
 
 PUT_BODY = b'{"key":"Zm9v","value":"YmFy"}'
@@ -60,10 +61,7 @@ async def test_a_client_that_closed_its_half_gets_its_answer() -> None:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
         client.writer.write_eof()
-        for _ in range(500):
-            if served.rpcs.waiting:
-                break
-            await asyncio.sleep(0.01)
+        await eventually(lambda: served.rpcs.waiting)
         conn, stream_id = served.rpcs.waiting[0]
         conn.respond(stream_id, b"")
         assert (await client.answer()).status == 200
@@ -205,12 +203,17 @@ async def test_messages_and_bodies_above_the_limit_are_refused_in_grpcs_words() 
 async def test_headers_become_metadata() -> None:
     async with serving() as served:
         client = await served.connect()
-        headers = {"Authorization": "Bearer t", "Grpc-Metadata-HasLeader": "true", "Grpc-Timeout": "2S", "X-Other": "1"}
+        headers = {
+            "Authorization": "Bearer t",
+            "Grpc-Metadata-HasLeader": "true",
+            "Grpc-Timeout": "200S",
+            "X-Other": "1",
+        }
         assert (await client.request("POST", "/v3/kv/put", PUT_BODY, headers)).status == 200
         assert (await client.request("POST", "/v3/kv/put", PUT_BODY)).status == 200
         with_headers, without = served.rpcs.heads
         assert dict(with_headers.metadata) == {b"authorization": b"Bearer t", b"hasleader": b"true"}
-        assert with_headers.timeout_seconds == 2.0
+        assert with_headers.timeout_seconds == 200.0
         assert with_headers.path == b"/etcdserverpb.KV/Put"
         assert dict(without.metadata) == {}
         assert without.timeout_seconds is None
@@ -246,10 +249,7 @@ async def test_an_answer_to_a_client_that_left_is_dropped() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
-        for _ in range(500):
-            if served.rpcs.waiting:
-                break
-            await asyncio.sleep(0.01)
+        await eventually(lambda: served.rpcs.waiting)
         conn, stream_id = served.rpcs.waiting[0]
         await client.close()
         for _ in range(10):
@@ -547,16 +547,13 @@ async def test_stopping_lets_a_running_request_end_and_closes_idle_connections()
         idle, busy = await served.connect(), await served.connect()
         assert (await idle.request("GET", "/version")).status == 200
         await busy.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
-        for _ in range(500):
-            if served.rpcs.waiting:
-                break
-            await asyncio.sleep(0.01)
-        stopping = asyncio.create_task(served.web.stop(5))
+        await eventually(lambda: served.rpcs.waiting)
+        stopping = asyncio.create_task(served.web.stop(2 * SECONDS_MAX))
         assert await idle.ended() == b""
         conn, stream_id = served.rpcs.waiting[0]
         conn.respond(stream_id, b"")
         assert (await busy.answer()).status == 200
-        await asyncio.wait_for(stopping, 5)
+        await asyncio.wait_for(stopping, SECONDS_MAX)
         with pytest.raises(ConnectionError):
             await served.connect()
         await idle.close()

@@ -9,7 +9,7 @@ import logging
 import os
 import socket
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 import uvloop
@@ -21,6 +21,7 @@ from kvserver.web import ListenError, connections, handshakes, listener, protoco
 from kvserver.web.listener import Listener, recognise
 from kvserver.wire import server as wire_server
 from kvserver.wire.client import GrpcConnection
+from tests.support.waiting import eventually
 from tests.web.support import Served, serving
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -66,7 +67,7 @@ async def put_by_grpc(served: Served) -> None:
     connection = await GrpcConnection.connect("127.0.0.1", served.port)
     try:
         request = PutRequest(key=b"k", value=b"v").SerializeToString()
-        answer = PutResponse.FromString(await connection.unary(b"/etcdserverpb.KV/Put", request, timeout_seconds=5))
+        answer = PutResponse.FromString(await connection.unary(b"/etcdserverpb.KV/Put", request, timeout_seconds=60))
         assert answer.header.revision >= 2
     finally:
         await connection.close()
@@ -189,13 +190,15 @@ async def test_a_connection_that_ends_within_an_undecided_prefix_is_closed(caplo
 async def test_a_silent_client_is_closed_after_the_deadline_while_others_are_served(
     data: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_FIRST_BYTES_SECONDS", 0.1)
+    now = 1000.0
+    monkeypatch.setattr(listener, "time", SimpleNamespace(monotonic=lambda: now))
     async with serving() as served:
         silent = [await served.connect() for _ in range(50)]
         for client in silent:
             await client.send(data)
         await put_by_http(served)
         await put_by_grpc(served)
+        now += limits.HTTP_FIRST_BYTES_SECONDS + 1
         for client in silent:
             assert await client.ended() == b""
             await client.close()
@@ -332,11 +335,7 @@ async def test_accepting_pauses_at_the_limit_and_goes_on_afterwards(
             assert (await client.request("GET", "/version")).status == 200
         late = await served.connect()
         await late.send(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
-        for _ in range(500):
-            if "3 connections are open" in caplog.text:
-                break
-            await asyncio.sleep(0.01)
-        assert "3 connections are open" in caplog.text
+        await eventually(lambda: "3 connections are open" in caplog.text)
         await first[0].close()
         assert (await late.answer()).status == 200
         for client in (*first[1:], late):
@@ -354,8 +353,4 @@ async def test_no_descriptor_is_lost() -> None:
                 await client.send(data)
                 await client.reader.read(1)
                 await client.close()
-        for _ in range(100):
-            if len(os.listdir("/proc/self/fd")) <= before:
-                break
-            await asyncio.sleep(0.02)
-        assert len(os.listdir("/proc/self/fd")) <= before
+        await eventually(lambda: len(os.listdir("/proc/self/fd")) <= before)

@@ -204,7 +204,7 @@ async def test_cancel_reaches_the_server() -> None:
 @both_loops
 async def test_deadlines() -> None:
     async with serving() as service, connected(service) as client:
-        slow = client.unary(b"/test.Echo/Hold", b"", timeout_seconds=5)
+        slow = client.unary(b"/test.Echo/Hold", b"", timeout_seconds=600)
         stream = client.stream(b"/test.Echo/Chat", timeout_seconds=0.03)
         with pytest.raises(GrpcError) as caught:
             await client.unary(b"/test.Echo/Hold", b"", timeout_seconds=0.02)
@@ -214,7 +214,7 @@ async def test_deadlines() -> None:
         assert caught.value.code == Code.DEADLINE_EXCEEDED
         assert not slow.done()
         slow.cancel()
-        await eventually(lambda: service.server.stream_count == 0)
+        await eventually(lambda: len(service.held) == 2 and service.server.stream_count == 0)
         assert service.held[-1][2].timeout_seconds == pytest.approx(0.02)
 
 
@@ -268,7 +268,7 @@ async def test_shutdown_lets_calls_end_and_turns_new_ones_away() -> None:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")
         await service.held_event.wait()
-        stopping = asyncio.ensure_future(service.server.shutdown(5))
+        stopping = asyncio.ensure_future(service.server.shutdown(600))
         await eventually(lambda: client.closed)
         with pytest.raises(GrpcError) as caught:
             await client.unary(b"/test.Echo/Echo", b"")

@@ -13,6 +13,7 @@ from recipes.client.channel import HASTE_SECONDS_MIN
 from recipes.testing import FaultProxy, drop_connection
 from tests.recipes.conftest import Connect, free_port
 from tests.support.etcd import GenuineEtcd, newest
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -84,7 +85,7 @@ async def test_a_write_that_was_never_sent_waits_for_the_server(endpoint: str, n
 
 async def test_deadlines(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
-        await kv.put("k", "v")
+        await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.freeze()
         with pytest.raises(DeadlineExceededError) as caught:
             await kv.get("k")
@@ -92,18 +93,18 @@ async def test_deadlines(endpoint: str, namespace: str) -> None:
         with pytest.raises(OutcomeUnknownError):
             await kv.put("k", "w")
         proxy.restore()
-        assert await kv.get("k", timeout=5) is not None
+        assert await kv.get("k", timeout=SECONDS_MAX) is not None
 
 
 async def test_an_outage_ends_in_unavailable_and_is_over_when_it_is_over(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.5) as kv:
-        await kv.put("k", "v")
+        await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.cut()
         with pytest.raises(UnavailableError):
             while True:  # the first may still be answered by the connection that is about to break
                 await kv.get("k")
         proxy.restore()
-        assert await kv.get("k", timeout=5) is not None
+        assert await kv.get("k", timeout=SECONDS_MAX) is not None
 
 
 async def test_one_endpoint_dies_and_the_other_takes_over(endpoint: str, namespace: str) -> None:

@@ -30,6 +30,8 @@ from recipes import (
 from recipes.client.rpc import UnaryCall
 from recipes.testing import EmbeddedNode, compact
 from tests.recipes.conftest import free_port, not_through_proxy
+from tests.recipes.timeouts import why_unavailable
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -253,9 +255,8 @@ async def test_nobody_there_says_where_and_what_to_do() -> None:
 
 
 async def test_tls_asked_of_a_server_that_speaks_none(node: EmbeddedNode) -> None:
-    async with Client(f"https://{node.endpoint}", dial_timeout=1, timeout=1) as kv:
-        with pytest.raises(UnavailableError, match="if the server speaks no TLS, write http://"):
-            await kv.get("k")
+    async with Client(f"https://{node.endpoint}", dial_timeout=SECONDS_MAX) as kv:
+        assert "if the server speaks no TLS, write http://" in await why_unavailable(kv)
 
 
 async def test_a_closed_client_says_so(endpoint: str) -> None:

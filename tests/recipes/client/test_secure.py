@@ -12,6 +12,7 @@ from kvserver.errors import Code
 from recipes import Client, ClientError, Election, Lock, Session, SessionState, Tls, UnavailableError
 from recipes.client.auth import Permission
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
+from tests.recipes.timeouts import why_unavailable
 
 pytestmark = pytest.mark.asyncio
 
@@ -41,9 +42,8 @@ async def test_certificates(server: SecureEtcd, tls: Tls, certificates: Certific
             held.check()
             await kv.put("k", "w")
             assert (await events.next(30)).text == "w"
-    async with Client(server.endpoint, tls=tls.context(), timeout=0.5) as kv:  # its certificate is for another name
-        with pytest.raises(UnavailableError, match="certificate"):
-            await kv.get("k")
+    async with Client(server.endpoint, tls=tls.context(), dial_timeout=30) as kv:  # its certificate is for another name
+        assert "certificate" in await why_unavailable(kv)
     for refused in (None, Tls(ca=certificates.ca, server_name=SERVER_NAME)):  # unknown authority; no certificate
         async with Client(server.client_url, tls=refused, timeout=0.5) as kv:
             with pytest.raises(UnavailableError):

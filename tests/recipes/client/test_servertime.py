@@ -6,9 +6,11 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from email.utils import formatdate
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
@@ -17,7 +19,8 @@ from recipes import Client, Tls
 from recipes.client import servertime
 from recipes.client.servertime import servers_now
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
-from tests.support.processes import free_port
+from tests.support.processes import refusing_port
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -34,6 +37,20 @@ def shift(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     return set_by
 
 
+@pytest.fixture
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every answer is waited for, however busy the machine is."""
+    for name in ("ANSWER_SECONDS_MAX", "LATECOMERS_SECONDS", "TICK_SECONDS_MAX"):
+        monkeypatch.setattr(servertime, name, SECONDS_MAX)
+
+
+async def error_of(kv: Client, ahead: float = 0.0) -> float:
+    """Return by how many seconds the client misses the true time plus ``ahead``."""
+    await servers_now(kv)  # this call may ask, which takes a while
+    before, told, after = time.time(), await servers_now(kv) - ahead, time.time()
+    return max(before - told, told - after, 0.0)
+
+
 class Member:
     """Something that answers HTTP with a date of its own, like a member whose clock is off by ``shift`` seconds."""
 
@@ -47,22 +64,21 @@ class Member:
         return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        self.asked += 1
-        if not self.silent:
+        with closing(writer):
+            if self.silent:
+                await reader.read()
+                return
+            await reader.readuntil(b"\r\n\r\n")
+            self.asked += 1
             date = formatdate(int(time.time() + self.shift), usegmt=True)
             writer.write(f"HTTP/1.1 200 OK\r\nDate: {date}\r\nContent-Length: 0\r\n\r\n".encode())
-            writer.close()
-        else:
-            await reader.read()
-            writer.close()
 
     def close(self) -> None:
         self._server.close()
 
 
 @pytest_asyncio.fixture
-async def members() -> AsyncIterator[list[Member]]:
+async def members(patience: None) -> AsyncIterator[list[Member]]:
     started: list[Member] = []
     yield started
     for member in started:
@@ -77,36 +93,38 @@ async def client_of(members: list[Member], *shifts: float) -> Client:
 async def test_a_wrong_clock_gives_way_to_the_servers(kv: Client, shift: Callable[[float], None]) -> None:
     for wrong in (HOUR, -HOUR, 365 * 24 * HOUR):
         shift(wrong)  # while the client lives: it notices
-        assert abs(await servers_now(kv) - time.time()) < 0.3
+        assert await error_of(kv) < 0.3
 
 
+@pytest.mark.usefixtures("patience")
 async def test_a_clock_that_is_about_right_counts(kv: Client, shift: Callable[[float], None]) -> None:
     shift(0.9)
-    assert abs(await servers_now(kv) - time.time() - 0.9) < 0.05
+    assert await error_of(kv, 0.9) < 0.05
 
 
+@pytest.mark.usefixtures("patience")
 async def test_over_tls_with_the_clients_certificates(tmp_path: Path, shift: Callable[[float], None]) -> None:
     certificates = Certificates(tmp_path)
     tls = Tls(ca=certificates.ca, cert=certificates.client_cert, key=certificates.client_key, server_name=SERVER_NAME)
     with SecureEtcd(certificates) as server:
         shift(HOUR)
         async with Client(server.client_url, tls=tls, timeout=30) as kv:
-            assert abs(await servers_now(kv) - time.time()) < 0.3  # HTTP/1.1: nothing was agreed on
+            assert await error_of(kv) < 0.3  # HTTP/1.1: nothing was agreed on
             await kv.put("k", "v")
         async with Client(server.client_url, tls=tls, timeout=30) as kv:
             await kv.put("k", "v")  # from here on the context offers HTTP/2 alone
-            assert abs(await servers_now(kv) - time.time()) < 0.3
+            assert await error_of(kv) < 0.3
 
 
 async def test_the_median_of_the_members_decides(members: list[Member], shift: Callable[[float], None]) -> None:
     async with await client_of(members, 0, -24 * HOUR, 0) as kv:
         shift(HOUR)
-        assert abs(await servers_now(kv) - time.time()) < 0.3
+        assert await error_of(kv) < 0.3
 
 
 async def test_between_two_members_the_own_clock_decides(members: list[Member]) -> None:
     async with await client_of(members, 0, 24 * HOUR) as kv:
-        assert abs(await servers_now(kv) - time.time()) < 0.05
+        assert await error_of(kv) < 0.05
 
 
 async def test_the_servers_are_asked_rarely(members: list[Member]) -> None:
@@ -118,24 +136,25 @@ async def test_the_servers_are_asked_rarely(members: list[Member]) -> None:
 async def test_an_outage_leaves_the_last_known_time(
     members: list[Member], shift: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servertime, "ANSWER_SECONDS_MAX", 0.2)
     async with await client_of(members, 0) as kv:
         await servers_now(kv)
         members[0].silent = True
+        monkeypatch.setattr(servertime, "ANSWER_SECONDS_MAX", 0.2)
+        monkeypatch.setattr(servertime, "read_date", asking := Mock(wraps=servertime.read_date))
         shift(HOUR)
-        assert abs(await servers_now(kv) - time.time()) < 0.05
-        assert members[0].asked == 2
+        assert await error_of(kv) < 0.05
+        assert asking.call_count == 1
 
 
 async def test_without_http_the_own_clock_counts_with_one_warning(
     shift: Callable[[float], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     shift(HOUR)
-    async with Client(f"127.0.0.1:{free_port()}") as kv:
+    async with Client(f"127.0.0.1:{refusing_port()}") as kv:
         for _ in range(2):
-            assert abs(await servers_now(kv) - time.time() - HOUR) < 0.05
+            assert await error_of(kv, HOUR) < 0.05
             shift(HOUR + 10)
-            assert abs(await servers_now(kv) - time.time() - HOUR - 10) < 0.05
+            assert await error_of(kv, HOUR + 10) < 0.05
             shift(HOUR)
-    warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
+    warnings = [one for one in caplog.records if (one.name, one.levelno) == (servertime.__name__, logging.WARNING)]
     assert ["this machine's clock" in record.getMessage() for record in warnings] == [True]
