@@ -80,6 +80,7 @@ class ServersClock:
     def __init__(self, config: ChannelConfig) -> None:
         self._config = config
         self._warned = False
+        self._were_reached = False
         self._ahead: float | None = None  # of the steady clock; None before the servers have said anything
         self._own_ahead = 0.0  # the same of this machine's clock, when the servers were asked last
         self._ask_at = 0.0
@@ -102,6 +103,18 @@ class ServersClock:
     def is_told(self) -> bool:
         """Whether a server has said what time it has; before, this machine's clock may be wrong."""
         return self._ahead is not None
+
+    @property
+    def awaits_servers(self) -> bool:
+        """Whether the time may be unknown only because the servers were away; see :meth:`servers_reached`."""
+        return not self.is_told and not self._were_reached
+
+    async def servers_reached(self) -> None:
+        """Take note that the servers have answered a request: if their time is unknown, they are asked once more."""
+        async with self._asking:
+            if self.awaits_servers:
+                await self._ask()
+                self._were_reached = True
 
     def estimate(self) -> float:
         """Return the servers' time as far as it is known, without asking."""

@@ -278,6 +278,9 @@ class Cron(Reader):
         """
         while not self._closed.is_set():
             current = await self._now()
+            if self._clock.awaits_servers:
+                await self._reach_servers()
+                continue
             async with self._taking:  # tasks that read the same timetable must not both get a time
                 due = self._due(current)
                 if due is None:
@@ -294,6 +297,19 @@ class Cron(Reader):
 
     async def _now(self) -> datetime:
         return _moment(await self._clock.time())
+
+    async def _reach_servers(self) -> None:
+        """Wait for the servers, or until closed: no time is chosen by this machine's clock just as they come back."""
+        backoff = Backoff()
+        while not self._closed.is_set():
+            try:
+                await self._client.get(self._last)
+            except OUTAGES as error:
+                logger.info("job %r: %s; asking again", self.name, error)
+                await self._pause(backoff.next())
+            else:
+                await self._clock.servers_reached()
+                return
 
     def _due(self, current: datetime) -> datetime | None:
         """Return the latest time that has come, is not too long ago and was not considered yet."""
@@ -411,10 +427,14 @@ class Cron(Reader):
         else:
             if overlap != "allow":
                 when.append(self._runs.none_began(seen.revision))
-            begun = await self._runs.begin(text, when, then)
+            begun = await self._runs.begin(text, when, then, is_wanted=lambda: self._is_wanted(due))
         if begun is not None:
             self._writing = ""
         return begun
+
+    def _is_wanted(self, due: datetime) -> bool:
+        """Return whether a time may still be begun."""
+        return not self._closed.is_set() and _moment(self._clock.estimate()) - due <= self._late
 
     async def _take_over(self, overlap: _Overlap | None) -> Run | None:
         """Begin a run again that failed or whose process died, if there is one."""

@@ -19,7 +19,7 @@ import json
 import logging
 import math
 import threading
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,10 +34,11 @@ from recipes.cron.report import RunReport
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
+    LeaseNotFoundError,
     OutcomeUnknownError,
     UnavailableError,
 )
-from recipes.session import Session
+from recipes.session import Attempts, Session
 
 logger = logging.getLogger(__name__)
 
@@ -113,22 +114,57 @@ class BegunRuns:
         return ModRevision(self._claims, prefix=True) < revision + 1
 
     async def begin(
-        self, time: str, when: Sequence[Compare], then: Sequence[Operation] = (), tries: int = 1
+        self,
+        time: str,
+        when: Sequence[Compare],
+        then: Sequence[Operation] = (),
+        tries: int = 1,
+        *,
+        is_wanted: Callable[[], bool] = lambda: False,
     ) -> Run | None:
-        """Begin a run, in one txn with ``then``; return None if ``when`` does not hold."""
+        """Begin a run, in one txn with ``then``; return None if ``when`` does not hold.
+
+        A txn without an answer is repeated under the same session while ``is_wanted()``: if its claim ended, others
+        would take the run for one whose process died.
+        """
         claim = self._claims + time
         if self.notices_deaths:
             then = [*then, Put(self._open + time, json.dumps({"owner": self._name, "tries": tries}))]
         session = await Session(self._client, ttl=self._ttl).open()
+        token = 0
         try:
-            result = await self._client.txn(when=when, then=[*then, Put(claim, self._name, lease=session)])
-        except BaseException:
-            await session.close()
-            raise
-        if not result:
-            await session.close()
-            return None
-        return Run(time, claim, result.revision, tries, session, now())
+            token = await self._claim(claim, session, when, then, is_wanted)
+        finally:
+            if not token:
+                await session.close()
+        return Run(time, claim, token, tries, session, now()) if token else None
+
+    async def _claim(
+        self,
+        claim: str,
+        session: Session,
+        when: Sequence[Compare],
+        then: Sequence[Operation],
+        is_wanted: Callable[[], bool],
+    ) -> int:
+        """Return the revision at which the claim became the session's, 0 if it did not."""
+        attempts = Attempts(session)
+        then = [*then, Put(claim, self._name, lease=session)]
+        while True:
+            try:
+                result = await self._client.txn(when=when, then=then, otherwise=[Get(claim)], timeout=attempts.timeout)
+            except LeaseNotFoundError:
+                return 0
+            except OUTAGES as error:
+                await attempts.pause()
+                if session.lost.is_set() or not is_wanted():
+                    raise
+                logger.info("%s: %s; asking again", claim, error)
+                continue
+            if result:
+                return result.revision
+            found = result.range(0).first
+            return found.create_revision if found is not None and found.lease_id == session.lease_id else 0
 
     async def drop_claim(self, time: str) -> None:
         """Delete the claim that an attempt of this process may have left, whose answer was lost."""

@@ -4,6 +4,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -14,11 +15,17 @@ from hypothesis import strategies as st
 
 from recipes import Client, Cron, Fire, OutcomeUnknownError, Put
 from recipes import cron as cron_module
+from recipes.client import servertime
 from recipes.cron.begun_runs import BegunRuns
+from recipes.cron.programs import ProgramCron
+from recipes.cron.run_job import HeldRun
 from recipes.cron.schedule import CronExpression, Every
 from recipes.inventory.timetables import runs
-from tests.recipes.conftest import Connect
+from recipes.session import Attempts
+from recipes.testing import FaultProxy
+from tests.recipes.conftest import Connect, not_through_proxy
 from tests.support.platforms import needs_fork
+from tests.support.waiting import eventually
 
 SECONDS = 30
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -124,6 +131,7 @@ class Clock:
     """The time of the servers, set by hand."""
 
     is_told = True
+    awaits_servers = False
 
     def __init__(self) -> None:
         self.now = datetime(2026, 1, 1, 2, 59, 59, tzinfo=UTC)
@@ -161,9 +169,7 @@ async def test_each_time_falls_to_one_process(kv: Client, connect: Connect, cloc
         clock.now = datetime(2026, 1, day, 3, 0, 1, tzinfo=UTC)
         await asyncio.wait_for(woken.wait(), SECONDS)
         woken.clear()
-        async with asyncio.timeout(SECONDS):
-            while any(cron._considered != clock.now - timedelta(seconds=1) for cron in crons):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await eventually(lambda: all(cron._considered == clock.now - timedelta(seconds=1) for cron in crons))
     for cron in crons:
         cron.close()
     await asyncio.wait_for(asyncio.gather(*tasks), SECONDS)
@@ -267,6 +273,22 @@ async def test_without_the_servers_time_nothing_is_deleted(kv: Client, clock: Cl
     assert [item.key for item in await kv.range("fires", prefix=True)] == ["fires.last/report"]
 
 
+@pytest.mark.asyncio
+@not_through_proxy("need not tell the time")
+async def test_a_wrong_clock_does_not_count_because_the_servers_were_away_at_first(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(servertime, "time", SimpleNamespace(time=lambda: datetime.now(UTC).timestamp() + 86_400))
+    monkeypatch.setattr(servertime, "ANSWER_SECONDS_MAX", SECONDS)
+    async with FaultProxy(endpoint) as proxy:
+        proxy.cut()
+        async with Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
+            taking = asyncio.create_task(Cron(kv, "report", daily_an_hour_ago(), late=7200).next(timeout=SECONDS))
+            await eventually(lambda: "no server says what time it has" in caplog.text)
+            proxy.restore()
+            assert (await taking).time < datetime.now(UTC)
+
+
 # runs that are begun again
 
 
@@ -329,13 +351,18 @@ async def test_a_run_that_kills_its_processes_is_given_up(
     assert "given up" in caplog.text
 
 
+def daily_an_hour_ago() -> str:
+    """Return a schedule of which no further time comes while a test runs."""
+    return f"{datetime.now(UTC) - timedelta(hours=1):%M %H} * * *"
+
+
 WORKER = """
 import asyncio, sys
 from recipes import Client, Cron
 
-async def main(endpoint, namespace):
-    async with Client(endpoint, namespace=namespace) as kv:
-        async for fire in Cron(kv, "report", 3600, late=3600, retry=True, ttl=2):
+async def main(endpoint, namespace, schedule):
+    async with Client(endpoint, namespace=namespace, timeout=30) as kv:
+        async for fire in Cron(kv, "report", schedule, late=7200, retry=True, ttl=2):
             print(fire.time.isoformat(), flush=True)
             await asyncio.sleep(3600)
 
@@ -345,15 +372,16 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.asyncio
 async def test_a_run_whose_process_is_killed_is_given_to_another(kv: Client, endpoint: str, namespace: str) -> None:
+    schedule = daily_an_hour_ago()
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", WORKER, endpoint, namespace, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-c", WORKER, endpoint, namespace, schedule, stdout=asyncio.subprocess.PIPE
     )
     assert process.stdout is not None
     try:
         time = (await asyncio.wait_for(process.stdout.readline(), SECONDS)).decode().strip()
     finally:
         await until_ends(process)
-    async with Cron(kv, "report", 3600, late=3600, retry=True, ttl=2) as cron:
+    async with Cron(kv, "report", schedule, late=7200, retry=True, ttl=60) as cron:
         fire = await cron.next(timeout=SECONDS)
         assert (fire.time.isoformat(), fire.tries) == (time, 2)
 
@@ -361,16 +389,21 @@ async def test_a_run_whose_process_is_killed_is_given_to_another(kv: Client, end
 FORKING = """
 import asyncio, os, sys
 from recipes import Client, Cron
+from recipes.cron import NEVER
 
 def run(cron, name):
     async def main():
+        taking = asyncio.ensure_future(cron.next())
+        while cron._considered == NEVER and not taking.done():
+            await asyncio.sleep(0.01)
+        cron.close()
         try:
-            return await cron.next(timeout=3)
-        except TimeoutError:
+            return await taking
+        except StopAsyncIteration:
             return None
     print(name, "took" if asyncio.run(main()) else "did not take", flush=True)
 
-cron = Cron(Client(sys.argv[1], namespace=sys.argv[2]), "report", 3600, late=3600)
+cron = Cron(Client(sys.argv[1], namespace=sys.argv[2], timeout=30), "report", sys.argv[3], late=7200)
 children = []
 for _ in range(2):
     child = os.fork()
@@ -386,8 +419,9 @@ for child in children:
 @pytest.mark.asyncio
 @needs_fork
 async def test_forked_children_take_each_time_once(endpoint: str, namespace: str) -> None:
+    schedule = daily_an_hour_ago()
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-W", "ignore", "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-W", "ignore", "-c", FORKING, endpoint, namespace, schedule, stdout=asyncio.subprocess.PIPE
     )
     output, _ = await asyncio.wait_for(process.communicate(), SECONDS)
     assert sorted(output.decode().splitlines()) == ["child did not take", "child took"]
@@ -439,9 +473,9 @@ class Machines:
         self.begun: asyncio.Queue[tuple[Fire, asyncio.Future[None]]] = asyncio.Queue()
         self._running: dict[Cron, asyncio.Task[None]] = {}
 
-    def start(self, *, retry: bool = False, **options: Any) -> None:
+    def start(self, *, retry: bool = False, ttl: int = 20, **options: Any) -> None:
         for _ in range(2):
-            cron = Cron(self._kv, "report", "0 3 * * *", retry=retry, ttl=5)
+            cron = Cron(self._kv, "report", "0 3 * * *", retry=retry, ttl=ttl)
             self._running[cron] = asyncio.create_task(cron.run(self._handle, drain=0, **options))
 
     async def _handle(self, fire: Fire) -> None:
@@ -546,7 +580,7 @@ async def test_a_run_that_always_hangs_is_given_up(machines: Machines) -> None:
 
 @pytest.mark.asyncio
 async def test_a_run_whose_session_is_lost_is_cancelled_and_begun_again(kv: Client, machines: Machines) -> None:
-    machines.start(retry=True)
+    machines.start(retry=True, ttl=10)  # the next renewal finds the loss
     first = await machines.begins(1)
     (claim,) = await kv.range("fires.claims/", prefix=True)
     await kv.revoke_lease(claim.lease_id)
@@ -555,10 +589,9 @@ async def test_a_run_whose_session_is_lost_is_cancelled_and_begun_again(kv: Clie
     assert first.cancelled()
 
 
-@pytest.mark.asyncio
-async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def losses(monkeypatch: pytest.MonkeyPatch) -> list[OutcomeUnknownError]:
+    """Loses the answer to the first txn that writes; empty after that."""
     txn = Client.txn
     losses = [OutcomeUnknownError(14, "the connection broke")]
 
@@ -569,6 +602,31 @@ async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
         return result
 
     monkeypatch.setattr(Client, "txn", lossy)
+    return losses
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("retry", [False, True])
+async def test_a_lost_answer_does_not_look_like_a_death(
+    kv: Client, clock: Clock, losses: list[OutcomeUnknownError], retry: bool
+) -> None:
+    clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
+    begun: asyncio.Queue[HeldRun] = asyncio.Queue()
+    cron = ProgramCron(kv, "report", "0 3 * * *", retry=retry, ttl=60)
+    async with asyncio.timeout(SECONDS), kv.watch("fires.claims/", prefix=True) as claims, asyncio.TaskGroup() as tasks:
+        tasks.create_task(cron.run_programs(begun.put, overlap="skip", retry_delay=0, drain=SECONDS))
+        first_claim, held = await claims.next(), await begun.get()
+        cron.close()
+    assert (held.fencing_token, held.run.tries, losses) == (first_claim.revision, 1, [])
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("session_lasts", [False, True])
+async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
+    machines: Machines, losses: list[OutcomeUnknownError], monkeypatch: pytest.MonkeyPatch, session_lasts: bool
+) -> None:
+    if not session_lasts:
+        monkeypatch.setattr(Attempts, "pause", lambda attempts: attempts._session.close())
     machines.start()
     (await machines.begins(1)).set_result(None)
     await machines.show("ended")
@@ -582,9 +640,9 @@ async def test_a_run_that_begins_between_looking_and_taking_is_not_overlapped(
 ) -> None:
     begin = BegunRuns.begin
 
-    async def overtaken(*args: Any) -> object:
+    async def overtaken(*args: Any, **options: Any) -> object:
         await kv.put("fires.claims/report/2025-12-31T03:00:00Z", "another process")
-        return await begin(*args)
+        return await begin(*args, **options)
 
     monkeypatch.setattr(BegunRuns, "begin", overtaken)
     machines.start()
