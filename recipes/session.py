@@ -93,6 +93,11 @@ class LostEvent(asyncio.Event):
         """Have ``callback()`` called once, when it is set."""
         self._callbacks.append(callback)
 
+    def remove_callback(self, callback: Callable[[], None]) -> None:
+        """Forget a callback, unless it was called already."""
+        if callback in self._callbacks:
+            self._callbacks.remove(callback)
+
     def set(self) -> None:
         """Set it, and call the callbacks."""
         super().set()

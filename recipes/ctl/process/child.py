@@ -13,6 +13,7 @@ from recipes.ctl.core.exits import CommandError
 from recipes.ctl.process.messages import Message
 from recipes.ctl.process.streams import OutputRelay
 from recipes.ctl.process.system import shared_time
+from recipes.ctl.process.watchdog import TERM_SHARE
 
 if TYPE_CHECKING:
     from recipes.held import Held
@@ -25,6 +26,9 @@ EXIT_BY_SIGNAL = 128
 
 EXTENSIONS_PER_TTL = 20
 """How often the watchdog is told the lease's deadline."""
+
+DOUBT_POLL_SECONDS = 0.1
+"""How often a program that waits for a renewal looks whether one has come."""
 
 
 class ProgramStartError(CommandError):
@@ -145,6 +149,14 @@ class Child:
         now = shared_time()  # first, so that a pause in between makes the deadline earlier
         return now + (0.0 if self._held.lost.is_set() else self._held.session.remaining), float(self._held.session.ttl)
 
+    async def wait_out_doubt(self, stopping: asyncio.Event) -> None:
+        """Wait while its lease is neither lost nor fresh enough for a start, unless kvctl is to end."""
+        held = self._held
+        while held is not None and not held.lost.is_set() and not stopping.is_set():
+            if held.session.remaining > held.session.ttl * TERM_SHARE:
+                return
+            await asyncio.sleep(DOUBT_POLL_SECONDS)
+
     def follow_lease(self) -> None:
         """Keep the watchdog informed from now on."""
         if self._held is not None:
@@ -169,5 +181,7 @@ class Child:
         self._lost |= expired
         if self._timer is not None:
             self._timer.cancel()
+        if self._held is not None:  # a shard's claim outlives any number of programs
+            self._held.lost.remove_callback(self._lose)
         self.begun.set()
         self.gone.set()

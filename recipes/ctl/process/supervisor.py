@@ -121,17 +121,18 @@ class Supervisor:
             await child.close()
 
     async def start(self, arguments: Sequence[str], **options: Unpack[ProgramOptions]) -> Child:
-        """Start a program, without a shell, and return it.
+        """Start a program, without a shell, and return it. A renewal that is long overdue is waited for first.
 
         Raises:
             ProgramStartError: it is missing or cannot be executed.
             CommandError: the watchdog died, or the system has no processes or descriptors left.
         """
-        if self._failure is not None:
-            raise self._failure
         number, output = next(self._numbers), OutputRelay(options.get("tail_bytes", 0))
         child = Child(arguments[0], number, self._send, options.get("held"), output)
         child.quiet = options.get("quiet", False)
+        await child.wait_out_doubt(self.stopping)
+        if self._failure is not None:
+            raise self._failure
         if self.stopping.is_set() and not child.quiet:
             child.stopped = True
             child.finish(-signal.SIGTERM)

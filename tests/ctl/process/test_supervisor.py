@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import os
 import signal
 import sys
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,14 +22,14 @@ from recipes.ctl.process.supervisor import Supervisor
 from recipes.session import LostEvent
 from tests.ctl.process.host import HOST, supervisor_on
 from tests.ctl.process.launching import end_of, launched, line_of
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 
 class Output(io.BytesIO):
     async def pids(self, count: int) -> list[int]:
-        while self.getvalue().count(b"\n") < count:  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+        await eventually(lambda: self.getvalue().count(b"\n") >= count)
         return [int(word) for word in self.getvalue().split()]
 
 
@@ -145,10 +147,29 @@ async def test_a_program_that_loses_its_hold_has_not_succeeded(programs: Supervi
 
 
 async def test_nothing_begins_too_late(programs: Supervisor, out: Output) -> None:
-    assert (await programs.run(["echo", "ran"], held=hold(0.1))).lost
+    held = hold(0.1)
+    asyncio.get_running_loop().call_soon(held.lost.set)
+    assert (await programs.run(["echo", "ran"], held=held)).lost
     programs.stopping.set()
-    assert (await programs.run(["echo", "ran"])).stopped
+    assert (await programs.run(["echo", "ran"], held=hold(0.1))).stopped
     assert out.getvalue() == b""
+
+
+async def test_a_start_waits_for_an_overdue_renewal(programs: Supervisor, out: Output) -> None:
+    held = hold(0.1)
+    asyncio.get_running_loop().call_soon(setattr, held.session, "remaining", 200)
+    assert not (await programs.run(["echo", "ran"], held=held)).lost
+    assert out.getvalue() == b"ran\n"
+
+
+async def test_a_hold_does_not_keep_its_past_programs_in_memory(programs: Supervisor) -> None:
+    held = hold(200)
+    child = await programs.start(["true"], held=held)
+    await child.wait()
+    past = weakref.ref(child)
+    del child
+    gc.collect()
+    assert past() is None
 
 
 async def test_without_its_watchdog_the_command_fails(out: Output) -> None:
