@@ -378,9 +378,12 @@ class GroupSubscriber(Openable):
         first = result.range(0).first
         return 0 if first is None or first.text == "oldest" else first.create_revision
 
+    def _hand_over_seconds(self) -> float:
+        return DRAIN_SECONDS
+
     async def _run(self) -> None:
         try:
-            await self._partitioner.run(self._work, drain=DRAIN_SECONDS)
+            await self._partitioner.run(self._work, drain=self._hand_over_seconds())
         except Exception as error:
             if not self._closed:
                 raise

@@ -25,7 +25,7 @@ def push(invocation: Invocation) -> None:
 
     async def send(client: Client) -> str:
         queue = Queue(client, name)
-        return await queue.put(value, priority=flags.number("priority"), delay=delay, id=flags.text("id") or None)
+        return await queue.put(value, priority=flags.number("priority"), delay=delay, id=_id(invocation))
 
     _send_and_print(invocation, "id", send)
 
@@ -38,9 +38,19 @@ def publish(invocation: Invocation) -> None:
     async def send(client: Client) -> int:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_seconds=keep or None)
-        return await topic.publish(value, key=flags.text("ordering-key") or None, id=flags.text("id") or None)
+        return await topic.publish(value, key=flags.text("ordering-key") or None, id=_id(invocation))
 
     _send_and_print(invocation, "offset", send)
+
+
+def _id(invocation: Invocation) -> str | None:
+    """Return ``--id``. Lists show it as JSON, which has no way to write other bytes than UTF-8."""
+    text = invocation.flags.text("id")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise bad_args(f"--id {text!r}: give UTF-8 text") from None
+    return text or None
 
 
 def _name_and_value(invocation: Invocation) -> tuple[str, bytes]:

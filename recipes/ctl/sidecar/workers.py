@@ -17,21 +17,23 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from recipes._base.arguments import whole_number
+from recipes._base.arguments import plain_name, whole_number
 from recipes._parts.handling import handle
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
 from recipes.ctl.core.exits import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramStartError
+from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
 from recipes.errors import ClientError
 from recipes.groupsubscriber import Delivery
+from recipes.groupsubscriber.programs import ProgramSubscriber
 from recipes.held import Held
+from recipes.partitioner import Partition
 from recipes.queue import Queue
 from recipes.queue.job import Job, retry_seconds
-from recipes.topic import Topic
+from recipes.subscriber import TopicKeys
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +73,7 @@ def consume(invocation: Invocation) -> None:
 def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awaitable[None]]) -> None:
     async def serve(client: Client, programs: Supervisor) -> int:
         worker = _ProgramWorker(invocation, programs)
-        await first_of(loop(worker, client), programs.stopping.wait())
+        await loop(worker, client)
         if worker.failure is not None:
             raise worker.failure
         return programs.stop_signal
@@ -109,11 +111,11 @@ class _ProgramWorker:
             raise ProgramStartError(program, errno.EACCES if is_there else errno.ENOENT)
 
     async def work(self, client: Client) -> None:
-        """Take items from the queue."""
+        """Take items from the queue, until kvctl is to end."""
         queue = Queue(client, self._name, max_tries=self._tries, retry_delay=self._retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=self._flags.number("ttl"))
         try:
-            await self._handle(jobs, self._try_of_job)
+            await first_of(self._handle(jobs, self._try_of_job), self._programs.stopping.wait())
         finally:
             await jobs.close()
 
@@ -123,8 +125,10 @@ class _ProgramWorker:
         return _ItemTry(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
 
     async def consume(self, client: Client) -> None:
-        """Take messages from the topic."""
-        deliveries = Topic(client, self._name).consume(
+        """Take messages from the topic, until kvctl is to end."""
+        deliveries = ProgramSubscriber(
+            client,
+            TopicKeys(plain_name("topic", self._name)),
             self._flags.text("group"),
             shards=self._flags.number("shards"),
             replay=self._flags.on("replay"),
@@ -133,17 +137,21 @@ class _ProgramWorker:
             retry_delay=self._retry_delay,
             keep=self._keep,
         )
+
+        async def join_and_handle() -> None:
+            await deliveries.join()
+            await self._handle(deliveries, lambda taken: self._try_of_delivery(taken, deliveries.claim_of(taken)))
+
         try:
-            await deliveries._open_when_possible()
-            await self._handle(deliveries, self._try_of_delivery)
+            await first_of(join_and_handle(), self._programs.stopping.wait())
         finally:
             await deliveries.close()
 
-    def _try_of_delivery(self, delivery: Delivery) -> _ItemTry:
+    def _try_of_delivery(self, delivery: Delivery, claim: Partition) -> _ItemTry:
         message = delivery.message
         environ = {"KVCTL_TOPIC": self._name, "KVCTL_OFFSET": str(message.offset)}
         ends = delivery.done, delivery.failed, delivery.reject, delivery.release
-        return _ItemTry(message.id, delivery.tries + 1, message.value, environ, delivery._shard.partition, *ends)
+        return _ItemTry(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
 
     async def _handle(self, source: AsyncIterator[J], try_of: Callable[[J], _ItemTry]) -> None:
         ended = asyncio.Semaphore(0)
@@ -168,14 +176,10 @@ class _ProgramWorker:
 
     async def _run(self, item: _ItemTry) -> None:
         program = self._words[0]
-        environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
         if "\0" in item.id:  # it would stop every worker in turn
             return await item.reject("its id has a null character, which no environment can hold")
         try:
-            async with asyncio.timeout(self._timeout):
-                ended = await self._programs.run(
-                    self._words, stdin=item.value, environ=environ, held=item.held, kill_after=self._kill_after
-                )
+            ended = await self._run_program(item)
         except TimeoutError:
             return await self._fail(item, f"{program} did not end in {self._timeout:g} s")
         except CommandError as error:
@@ -195,6 +199,28 @@ class _ProgramWorker:
         else:
             await self._fail(item, reason)
         return None
+
+    async def _run_program(self, item: _ItemTry) -> ProgramExit:
+        """Return how the program ended, or raise ``TimeoutError``; either way all its processes are gone."""
+        environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
+        child = await self._programs.start(
+            self._words, stdin=item.value, environ=environ, held=item.held, kill_after=self._kill_after
+        )
+        try:
+            async with asyncio.timeout(self._timeout):
+                if isinstance(item.held, Partition):
+                    await first_of(child.gone.wait(), self._until_hand_over(item.id, item.held))
+                else:
+                    await child.gone.wait()
+        finally:
+            await child.close()
+        return await child.wait()
+
+    async def _until_hand_over(self, item_id: str, claim: Partition) -> None:
+        """Return when another member has waited long enough for the shard."""
+        await claim.revoked.wait()
+        await asyncio.sleep(self._drain)
+        logger.warning("%s/%s is stopped: not finished in time for the hand-over of its shard", self._name, item_id)
 
     async def _fail(self, item: _ItemTry, reason: str) -> None:
         logger.warning("%s/%s failed at try %d of %d: %s", self._name, item.id, item.number, self._tries, reason)

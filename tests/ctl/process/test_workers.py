@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from recipes import Client, Queue, Topic
+from recipes import Client, Queue, Topic, groupsubscriber
 from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here, line_of
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -30,7 +31,7 @@ class QueueSide:
 
     async def take(self) -> tuple[bytes, int]:
         """Handle the next item; return it, and which try that was."""
-        async with self.queue.consumer() as jobs, await jobs.claim(timeout=STEP_SECONDS) as job:
+        async with self.queue.consumer(ttl=200) as jobs, await jobs.claim(timeout=STEP_SECONDS) as job:
             return job.value, job.tries
 
 
@@ -44,7 +45,7 @@ class TopicSide:
         self.put = self.topic.publish
 
     async def take(self) -> tuple[bytes, int]:
-        async with self.topic.consume("g", shards=1) as deliveries:
+        async with self.topic.consume("g", shards=1, ttl=200) as deliveries:
             delivery = await deliveries.next(timeout=STEP_SECONDS)
             await delivery.done()
             return delivery.message.value, delivery.tries + 1
@@ -145,28 +146,36 @@ async def test_a_stopped_program_costs_no_try(endpoint: str, side: Side, number:
     assert await side.take() == (b"a", 1)
 
 
-async def test_a_lost_claim_ends_the_program_and_the_worker_goes_on(endpoint: str, side: Side) -> None:
+async def test_a_lost_claim_ends_the_program_and_the_worker_goes_on(endpoint: str, kv: Client, side: Side) -> None:
     await side.put("a")
-    async with kvctl(endpoint, *side.works, "--ttl=3", *OBEYS) as worker:
-        pid = int(await line_of(worker))
-        worker.send_signal(signal.SIGSTOP)
-        assert (await side.take())[0] == b"a"
-        async with asyncio.timeout(STEP_SECONDS):
-            while is_running(pid):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        await side.put("b")
-        worker.send_signal(signal.SIGCONT)
-        while (line := await line_of(worker)) == "term":
-            pass
-        assert int(line) != pid
+    async with kvctl(endpoint, *side.works, "--ttl=12", *OBEYS) as worker:  # the next renewal finds the loss
+        first = int(await line_of(worker))
+        for lease in {item.lease_id for item in await kv.range("", prefix=True) if "/claims/" in item.key}:
+            await kv.revoke_lease(lease)
+        # A revoked lease allows an overlap, so the lines may come in either order.
+        second, said = sorted([await line_of(worker), await line_of(worker)])
+        assert (said, int(second) != first) == ("term", True)
 
 
-def is_running(pid: int) -> bool:
+async def test_a_shard_is_handed_over_only_when_its_program_is_gone(
+    endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groupsubscriber, "DRAIN_SECONDS", 0)
+    await Topic(kv, "mail").publish("a")
+    script = 'cd "$0"; trap "touch told" TERM; touch begun; until [ -e go ]; do sleep 0.05; done'
+    words = (*TopicSide.works, "--count=1", "--drain=0", "--kill-after=5m", "--", "sh", "-c", script, str(tmp_path))
+    worker = asyncio.create_task(kvctl_here(endpoint, *words))
     try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
+        await eventually((tmp_path / "begun").exists)
+        (claim,) = await kv.range("partitions/mail@g/claims/", prefix=True)
+        dealt = await kv.get("partitions/mail@g/assignment")
+        await kv.put(dealt.key, dealt.value.replace(claim.value, b"another"))
+        await eventually((tmp_path / "told").exists)
+        assert await kv.get(claim.key) is not None
+    finally:
+        (tmp_path / "go").touch()
+        await worker
+    assert await TopicSide(kv).take() == (b"a", 1)
 
 
 @pytest.mark.parametrize("line", ["queue push", "queue work", "queue dead", "topics publish", "topics consume"])
@@ -189,6 +198,9 @@ async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Clien
         ("queue push --priority=1", "give a name"),
         ("queue push mail a --priority=1000", "priority"),
         pytest.param("queue push mail " + "x" * (2**20 + 1), "store it elsewhere", id="large"),
+        ("queue push mail a --id=caf\udce9", "UTF-8"),
+        ("topics publish mail a --id=caf\udce9", "UTF-8"),
+        ("topics consume a/b --group=g -- cat", "a/b"),
         ("queue work mail cat", "after --"),
         ("queue work mail --jobs=0 -- cat", "--jobs"),
         ("queue work a/b -- cat", "a/b"),
