@@ -80,6 +80,10 @@ class Record:
         return cls(texts[0], texts[1], texts[2], texts[3], item.mod_revision)
 
 
+class NotBegunError(Exception):
+    """Raised by a body that has done nothing of the work, so that the record is put back as it was."""
+
+
 class Once:
     """Work that one process does, once; the others wait for it and get its result.
 
@@ -259,6 +263,8 @@ class Once:
         try:
             if error is None:
                 await opening(self._client, shielded(self._write(self._next("done", self._record.text))))
+            elif isinstance(error, NotBegunError):
+                await closing(self._client, self._take_back())
             else:
                 failed = self._next("failed", f"{type(error).__name__}: {error}")
                 await closing(self._client, self._write(failed))

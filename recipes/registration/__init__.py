@@ -209,10 +209,6 @@ class Registration(Openable):
         if self._origin is not None:
             self._origin.check(f"the registration of {self._instance}")
 
-    def _may_be_known(self) -> bool:
-        """Return whether callers may have seen the record; they can before the answer to its put is here."""
-        return self.registrations > 0 or self._session is not None
-
     def _is_true(self) -> bool:
         session = self._session
         return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from contextlib import suppress
 
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
@@ -13,7 +14,7 @@ from recipes.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramSta
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor, first_of
 from recipes.errors import AcquireTimeoutError, UnfinishedError
-from recipes.once import Once
+from recipes.once import NotBegunError, Once
 
 
 class NotDoneError(Exception):
@@ -24,10 +25,12 @@ class NotDoneError(Exception):
         self.ended = ended
 
 
-class ProgramOnce(Once):
-    """A ``Once`` whose work is a program."""
+class ProgramOnce:
+    """Runs a program as the work of a ``Once``."""
 
-    _has_begun = False
+    def __init__(self, once: Once) -> None:
+        self._once = once
+        self._has_begun = False
 
     async def run(self, programs: Supervisor, program: list[str], kill_after: float) -> bool:
         """Return whether the program ran here; if not, the work was done already.
@@ -40,17 +43,20 @@ class ProgramOnce(Once):
         return self._has_begun
 
     async def _work(self, programs: Supervisor, program: list[str], kill_after: float) -> None:
-        async with self:
-            if not self.mine:
+        with suppress(NotBegunError):
+            async with self._once as once:
+                if not once.mine:
+                    return
+                self._has_begun = True
+                try:
+                    ended = await programs.run(program, held=once.held, kill_after=kill_after)
+                except ProgramStartError as error:
+                    failure = error
+                    raise NotBegunError from error  # so a typing mistake needs no --retry
+                if ended.status or ended.lost or ended.stopped:
+                    raise NotDoneError(ended)
                 return
-            self._has_begun = True
-            try:
-                ended = await programs.run(program, held=self.held, kill_after=kill_after)
-            except ProgramStartError:
-                await self._take_back()  # nothing is half done, so a typing mistake needs no --retry
-                raise
-            if ended.status or ended.lost or ended.stopped:
-                raise NotDoneError(ended)
+        raise failure
 
     async def _end_waiting(self, programs: Supervisor) -> None:
         await programs.stopping.wait()
@@ -65,13 +71,13 @@ def run(invocation: Invocation) -> None:
     if len(names) != 1 or not program:
         raise bad_args("give a name and a program: once run <name> -- <program> [argument...]")
     name, flags = names[0], invocation.flags
-    keep, timeout = seconds_of(invocation, "keep") or None, seconds_of(invocation, "timeout") or None
-    kill_after = seconds_of(invocation, "kill-after")
+    keep, kill_after = seconds_of(invocation, "keep") or None, seconds_of(invocation, "kill-after")
+    timeout = seconds_of(invocation, "timeout", zero=False) if "timeout" in flags.given else None
 
     async def work(client: Client, programs: Supervisor) -> bool:
-        once = ProgramOnce(client, name, ttl=flags.number("ttl"), retry=flags.on("retry"), timeout=timeout, keep=keep)
+        once = Once(client, name, ttl=flags.number("ttl"), retry=flags.on("retry"), timeout=timeout, keep=keep)
         try:
-            return await once.run(programs, program, kill_after)
+            return await ProgramOnce(once).run(programs, program, kill_after)
         except AcquireTimeoutError as error:
             raise CommandError(EXIT_NOT_FREE, str(error)) from None
         except UnfinishedError:

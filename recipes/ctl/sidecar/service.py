@@ -47,7 +47,7 @@ def run(invocation: Invocation) -> None:
             await registration.open()
             await first_of(child.gone.wait(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:  # which the program has got already
-                if registration._may_be_known() and not child.gone.is_set():
+                if _may_be_known(registration) and not child.gone.is_set():
                     await first_of(child.gone.wait(), _drain(registration, drain))
                 child.stop()
         finally:
@@ -69,10 +69,15 @@ def register(invocation: Invocation) -> None:
     async def keep(client: Client, programs: Supervisor) -> None:
         async with _registration(invocation, client, programs, address, environ) as registration:
             await programs.stopping.wait()
-            if registration._may_be_known() and programs.stop_signal != signal.SIGINT:
+            if _may_be_known(registration) and programs.stop_signal != signal.SIGINT:
                 await _drain(registration, drain)
 
     supervised(invocation, keep)
+
+
+def _may_be_known(registration: Registration) -> bool:
+    """Return whether callers may have seen the record; they can before the answer to its put is here."""
+    return registration.registrations > 0 or registration.session is not None
 
 
 async def _drain(registration: Registration, seconds: float) -> None:

@@ -9,7 +9,7 @@ from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here,
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("kv")]
 
-ONCE = ("once", "run", "migrate")
+ONCE = ("once", "run", "migrate", "--ttl=200")
 ECHO = ("--", "echo", "ran")
 WAITS = ("--", "sh", "-c", "trap 'exit 0' TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.1; done")
 
@@ -52,3 +52,8 @@ async def test_names_like_the_subcommand_are_still_listed(endpoint: str, kv: Cli
     await kv.put(f"shop/fires/{name}/2026-01-01T00:00:00Z", "ada 1 ended 2")
     for command in ("once", "cron"):
         assert " ada " in (await kvctl_here(endpoint, command, "--namespace", "shop/", name))[1]
+
+
+async def test_a_timeout_of_zero_does_not_mean_for_ever(endpoint: str) -> None:
+    code, out, err = await kvctl_here(endpoint, *ONCE, "--timeout=0", *ECHO)
+    assert (code, out, "more than 0" in err) == (128, "", True)
