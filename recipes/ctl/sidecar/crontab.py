@@ -17,6 +17,7 @@ from kvserver.textfile import decode_text, typographic_hint
 from recipes.cron.schedule import CronExpression, Every, Schedule
 
 _NAME = re.compile(r"#\s*job:\s*([\w.-]+)", re.IGNORECASE)
+_MEANT_AS_NAME = re.compile(r"#\s*job:", re.IGNORECASE)
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)\s*=\s*(.*)")
 _INTERVAL = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?")
 
@@ -63,6 +64,7 @@ class Crontab:
         self._variables: dict[str, str] = {}
         self._zone: tzinfo = UTC
         self._name = ""
+        self._name_line = 0
         text = decode_text(data)
         for number, line in enumerate(text.split("\n"), 1):
             self._number = number
@@ -81,6 +83,8 @@ class Crontab:
             raise ValueError("it has a zero byte: save the file as plain text")
         if not line or line.startswith("#"):  # a job that is commented out must not leave its name to the next
             self._name = named[1] if (named := _NAME.fullmatch(line)) else ""
+            if _MEANT_AS_NAME.match(line):
+                self._name_line = self._number
         elif variable := _VARIABLE.fullmatch(line):
             self._set(variable[1], variable[2])
         else:
@@ -100,6 +104,9 @@ class Crontab:
 
     def _add(self, schedule: str | int, text: str) -> None:
         command, stdin = _split_input(text)
+        if self._name_line and not self._name:
+            self._note(f"line {self._name_line} does not name this job: put '# job: ONE-WORD' directly above it")
+        self._name_line = 0
         name, self._name = self._name or _default_name(schedule, text), ""
         if name in self.entries:
             raise ValueError(f"there is a job {name!r} already: put '# job: ANOTHER-NAME' above this one")

@@ -57,3 +57,9 @@ def test_surprises_are_noted() -> None:
     expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
     for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
         assert (word in note, line) == (True, number)
+
+
+@pytest.mark.parametrize("above", ["# job: my backup", "# job: backup\n", "# job: backup\n# all of /home"])
+def test_a_name_that_does_not_count_is_noted(above: str) -> None:
+    (note,) = Crontab(f"{above}\n@every 1h a\n@every 1h b\n# job: c\n@every 1h c".encode()).notes
+    assert "line 1 does not name this job" in note
