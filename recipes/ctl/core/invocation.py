@@ -188,8 +188,12 @@ class Invocation:
 
 
 def system_streams() -> tuple[BinaryIO, BinaryIO, BinaryIO]:
-    """Return the process's own streams."""
-    return sys.stdin.buffer, sys.stdout.buffer, sys.stderr.buffer
+    """Return the process's own streams. For a closed one the null device is opened, before a socket gets its number."""
+    stdin, stdout, stderr = (
+        open(os.devnull, "r+b") if stream is None else stream.buffer  # noqa: SIM115
+        for stream in (sys.stdin, sys.stdout, sys.stderr)
+    )
+    return stdin, stdout, stderr
 
 
 def system_environ() -> Mapping[str, str]:

@@ -6,11 +6,12 @@ import asyncio
 import re
 import signal
 import socket
+import sys
 
 import pytest
 
 from recipes import Client, Lock
-from tests.ctl.process.launching import complaint, end_of, kvctl, kvctl_here, line_of
+from tests.ctl.process.launching import PATIENCE, complaint, end_of, kvctl, kvctl_here, launched, line_of
 from tests.ctl.process.trials import FAULTS, trial
 
 pytestmark = pytest.mark.asyncio
@@ -21,8 +22,8 @@ WITH_CHILD = ("--", "sh", "-c", "sleep 200 & echo $KVCTL_FENCING_TOKEN; wait")
 async def test_all_processes_are_gone_before_the_next_holder_begins(endpoint: str) -> None:
     starting = asyncio.Lock()
     control, *margins = await asyncio.gather(
-        trial(endpoint, "paused", 5, starting, "--keep-running"),
-        *(trial(endpoint, fault, 5, starting) for fault in FAULTS),
+        trial(endpoint, "paused", 10, starting, "--keep-running"),
+        *(trial(endpoint, fault, 10, starting) for fault in FAULTS),
     )
     assert control is None, "the trial does not see an overlap"
     assert None not in margins
@@ -30,7 +31,7 @@ async def test_all_processes_are_gone_before_the_next_holder_begins(endpoint: st
 
 @pytest.mark.parametrize(("command", "what"), [("lock", "lock"), ("elect", "leadership")])
 async def test_a_release_names_the_holder_and_ends_its_program(endpoint: str, kv: Client, command: str, what: str):
-    async with kvctl(endpoint, command, "job", *WITH_CHILD) as holder:
+    async with kvctl(endpoint, command, "job", "--ttl=200", *WITH_CHILD) as holder:
         token = await line_of(holder)
         assert (await kvctl_here(endpoint, "locks", "release", "job", "--token=1"))[0] == 1
         _, said, _ = await kvctl_here(endpoint, "locks", "release", "job")
@@ -40,7 +41,7 @@ async def test_a_release_names_the_holder_and_ends_its_program(endpoint: str, kv
 
 
 async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) -> None:
-    async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann") as holder:
+    async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann", "--ttl=200") as holder:
         key = await line_of(holder)
         refused = await kvctl_here(endpoint, "locks", "release", "jobs")
         assert refused == (1, "", "Error: nobody holds jobs; below it are jobs/a\n")
@@ -68,7 +69,7 @@ async def test_without_the_watchdog_no_signal_is_swallowed(endpoint: str, flag: 
 
 async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, kv: Client) -> None:
     script = 'trap "echo ending; cat; exit 0" TERM; echo $ETCD_LOCK_KEY; while :; do sleep 0.05; done'
-    async with kvctl(endpoint, "lock", "job", "--", "sh", "-c", script) as holder:
+    async with kvctl(endpoint, "lock", "job", "--ttl=200", "--", "sh", "-c", script) as holder:
         key = await line_of(holder)
         holder.terminate()
         assert await line_of(holder) == "ending"
@@ -82,9 +83,18 @@ async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, k
 @pytest.mark.parametrize("flag", ["--try", "--timeout=50ms", "--timeout=0"])
 async def test_giving_up_names_the_holder_and_leaves_no_key(endpoint: str, kv: Client, command: str, flag: str) -> None:
     words = (command, "job", flag, "--", "echo", "ran")
-    async with Lock(kv, "job", owner="ann"):
+    async with Lock(kv, "job", owner="ann", ttl=200):
         assert await kvctl_here(endpoint, *words) == (75, "", "Error: job is held by ann\n")
     assert await kvctl_here(endpoint, *words) == (0, "ran\n", "")
+
+
+@pytest.mark.parametrize("closed", ["<&-", ">&-", "<&- >&- 2>&-"])
+async def test_closed_streams_count_as_the_null_device(endpoint: str, kv: Client, closed: str) -> None:
+    lock = (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, "lock", "job", "--ttl=200")
+    async with launched("sh", "-c", f'exec "$@" {closed}', "sh", *lock, "--", "sh", "-c", "cat && echo") as holder:
+        holder.stdin.close()
+        code, _, err = await end_of(holder)
+    assert (code, err) == (0, "")
 
 
 async def test_one_word_behind_the_dashes_stays_a_proposal(endpoint: str, kv: Client) -> None:
