@@ -19,7 +19,7 @@ from tests.ctl.process.launching import PATIENCE, STEP_SECONDS, complaint, end_o
 
 pytestmark = pytest.mark.asyncio
 
-RUN = ("cron", "run", "--catch-up=2h")
+RUN = ("cron", "run", "--catch-up=2h", "--ttl=200")
 AHEAD = """
 import time
 from recipes.client import servertime
@@ -121,8 +121,12 @@ async def test_sigterm_leaves_a_run_its_time(endpoint: str, kv: Client, tmp_path
         assert (await end_of(process))[0] == 0
 
 
-async def test_a_long_run_keeps_others_out_until_its_timeout(endpoint: str, kv: Client, tmp_path: Path) -> None:
-    async with kvctl(endpoint, *RUN, "--timeout=1500ms", crontab(tmp_path, "@every 1s", job="exec sleep 600")):
+async def test_a_long_run_keeps_others_out(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    async with kvctl(endpoint, *RUN, crontab(tmp_path, "@every 1s", job="exec sleep 600")):
         await reached(kv, "job", "skipped")
+
+
+async def test_a_run_is_stopped_at_its_timeout(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    async with kvctl(endpoint, *RUN, "--timeout=100ms", crontab(tmp_path, job="exec sleep 600")):
         report = (await reached(kv, "job", "failed")).report
     assert (report.exit_code, report.interrupted) == (143, True)

@@ -7,7 +7,6 @@ import re
 import select
 import shlex
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 
 from tests.ctl.process.host import HOST
 from tests.ctl.process.launching import STEP_SECONDS
+from tests.support import waiting
 
 pytestmark = pytest.mark.processes
 
@@ -55,8 +55,7 @@ def keyboard() -> Iterator[Keyboard]:
 
 
 def reaches(pid: str, state: str) -> None:
-    while Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != state:
-        time.sleep(0.005)
+    waiting.until(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] == state)
 
 
 @pytest.mark.parametrize("command", [READER, f"{READER} | cat", SLEEPER])
