@@ -11,7 +11,7 @@ import shutil
 import socket
 import ssl
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
@@ -20,19 +20,11 @@ from unittest.mock import patch
 
 from kvserver.cli import main
 from kvserver.cluster.tokens import JoinToken
+from kvserver.config import Config
 from recipes.sync import Client
 from tests.support.clusters import OURS
 from tests.support.processes import ServerProcess
-
-PATIENCE_SECONDS = 60.0
-
-
-def until(condition: Callable[[], object], what: Callable[[], str] = str) -> None:
-    """Wait until something holds; ``what`` describes a failure."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, what()
-        time.sleep(0.05)
+from tests.support.waiting import SECONDS_MAX, until
 
 
 def kvserver(*arguments: object, env: Mapping[str, str] | None = None, code: int = 0) -> str:
@@ -105,6 +97,10 @@ class JoiningProcess(ServerProcess):
         common = ("--join", ",".join(self.join), "--token-file", str(self.token_file))
         return [*self.prefix, *self.program, *own, *common, *self.args]
 
+    def config(self) -> Config:
+        """Return the configuration of its line, for a server within this process."""
+        return Config.load(self.command()[len(self.prefix) + len(self.program) :], {})
+
     def wipe(self) -> None:
         """Kill it, and lose its disk."""
         self.kill()
@@ -126,7 +122,7 @@ class JoiningProcess(ServerProcess):
         """Return a client of this machine alone."""
         # gRPC changes the context that it is given, which then is of no use for HTTP/1.
         tls = context_of(self.admin_env()) if (self.data_dir / "admin.env").exists() else self.context
-        return Client(self.client_url, tls=tls, timeout=PATIENCE_SECONDS)
+        return Client(self.client_url, tls=tls, timeout=SECONDS_MAX)
 
     def members(self) -> list[dict[str, Any]]:
         """Return the members that it knows, as the JSON gateway lists them."""
@@ -135,9 +131,11 @@ class JoiningProcess(ServerProcess):
 
     def request(self, path: str, body: str | None = None, context: ssl.SSLContext | None = None) -> Any:
         """Return the JSON of a page, or of a call if there is a body."""
-        connection = http.client.HTTPConnection(self.host, self.port, timeout=10)
+        connection = http.client.HTTPConnection(self.host, self.port, timeout=SECONDS_MAX)
         if context or self.context:
-            connection = http.client.HTTPSConnection(self.host, self.port, timeout=10, context=context or self.context)
+            connection = http.client.HTTPSConnection(
+                self.host, self.port, timeout=SECONDS_MAX, context=context or self.context
+            )
         try:
             connection.request("GET" if body is None else "POST", path, body)
             return json.loads(connection.getresponse().read())
@@ -202,7 +200,7 @@ class Machines:
             if not machine.is_running:
                 machine.start(wait=False)
         for machine in self if wait else ():
-            machine.wait_ready(PATIENCE_SECONDS)
+            machine.wait_ready(SECONDS_MAX)
         return self
 
     def __enter__(self) -> Self:

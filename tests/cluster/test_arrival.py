@@ -20,11 +20,7 @@ from kvserver.config.joining import founders_expected
 from kvserver.errors import ConfigError, DataDirError, KvError
 from kvserver.security.issuing import is_certificate_of, public_key_of, replace_file
 from kvserver.server import Server
-from tests.cluster.machines import JoiningProcess, Machines
-
-
-def config_of(machine: JoiningProcess) -> Config:
-    return Config.load(machine.command()[len(machine.program) :], {})
+from tests.cluster.machines import Machines
 
 
 @pytest.mark.parametrize(
@@ -111,7 +107,7 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
     monkeypatch.setattr(home, "replace_file", crashing)
     with Machines(tmp_path, start=False) as machines:
         machines.add("spare")
-        servers = [Server(config_of(machine)) for machine in machines]
+        servers = [Server(machine.config()) for machine in machines]
         starting = [asyncio.create_task(start(server)) for server in servers]
         try:
             await asyncio.gather(*starting)
@@ -129,7 +125,7 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
 @pytest.mark.asyncio
 async def test_an_id_is_never_used_without_its_log(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
-        config = config_of(machines["m1"])
+        config = machines["m1"].config()
         async with Server(config):
             with pytest.raises(DataDirError, match="lock"):
                 await Server(config).start()
@@ -144,7 +140,7 @@ async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
 ) -> None:
     caplog.set_level("INFO")
     with Machines(tmp_path, 1, start=False) as machines:
-        config = config_of(machines["m1"])
+        config = machines["m1"].config()
         async with Server(config):
             pass
         files = home.Home(config.data_path)
@@ -161,7 +157,7 @@ async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
 @pytest.mark.asyncio
 async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
-        config = config_of(machines["m1"])
+        config = machines["m1"].config()
         async with Server(Config(data_dir=config.data_dir, listen_client_urls=("http://127.0.0.1:0",))):
             pass
         with pytest.raises(ConfigError, match="start as before without --join"):
@@ -172,7 +168,7 @@ async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: P
 async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         m1, spare = machines["m1"], machines.add("spare")
-        async with Server(config_of(m1)):
+        async with Server(m1.config()):
             token = JoinToken(0, "a" * 64)
             request = {"ask": "add token", "verifier": token.verifier().encode(), "alone": False}
             url = f"https://{m1.peer_address}"
@@ -181,5 +177,5 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
             await call(url, home.Home(m1.data_dir).operator_token(), request)
             machines.token_file.write_text(token.text())
             with pytest.raises(ConfigError, match="names another authority"):
-                await Server(config_of(spare)).start()
+                await Server(spare.config()).start()
         assert not list(spare.home.glob("*.crt"))

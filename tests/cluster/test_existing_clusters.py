@@ -10,10 +10,11 @@ import pytest
 from kvserver.security.cert_directory import CertDirectory
 from kvserver.security.settings import client_environment
 from recipes.sync import Client
-from tests.cluster.machines import Machines, context_of, kvserver, until
+from tests.cluster.machines import Machines, context_of, kvserver
 from tests.released.checkout import SECOND, server
 from tests.released.test_upgrade import run_with
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -17,9 +17,10 @@ from kvserver.cluster.home import Home
 from kvserver.cluster.tokens import JoinToken
 from recipes.errors import ClientError
 from recipes.sync import Client
-from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver, until
+from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver
 from tests.integration.test_secrets import forms, stored
 from tests.support.etcd import ETCDCTL
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -58,6 +59,7 @@ def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_back
         until(lambda: all(is_refused(machine, thief) for machine in machines))
         kvserver("cert", "save", tmp_path / "authorities", env=m1.admin_env())
         tokens.append(kvserver("token", "rotate", "--data-dir", m2.data_dir))
+        kvserver("token", "list", env=m1.admin_env())  # returns when m1 has applied the new one
         etcdctl(m1, "defrag")
         etcdctl(m1, "snapshot", "save", tmp_path / "backup.db")
 
@@ -199,7 +201,8 @@ def test_a_member_moves_and_a_cluster_is_forced_only_once(tmp_path: Path) -> Non
         assert spare.start(wait=False).wait_end() == 1
         assert "would make a second cluster" in spare.log()
 
-        moved = f"https://localhost:{spare.port + 1}"
+        spare.port = machines.add("elsewhere").port
+        moved = f"https://{spare.peer_address}"
         spare.args = [f"--initial-advertise-peer-urls={moved}"]
         spare.start()
         until(lambda: [moved] in [member["peerURLs"] for member in m1.members()])

@@ -6,22 +6,25 @@ import asyncio
 import re
 from pathlib import Path
 
+import pytest
+
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.sync import Lock
-from tests.cluster.machines import PATIENCE_SECONDS, JoiningProcess, Machines, context_of, until
+from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.trials import kvctl, voters, wait_replaced
 from tests.recipes.console.people import Person
+from tests.support.waiting import SECONDS_MAX, until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 PATIENT = ("--command-timeout=60s", "--dial-timeout=60s")
 
 
 async def members_page(machine: JoiningProcess) -> str:
     env = machine.admin_env()
-    connection = Connection(
-        (machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=PATIENCE_SECONDS
-    )
+    connection = Connection((machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=SECONDS_MAX)
     async with Console(connection, Options(port=0)) as console:
         person = Person(console.url)
         await person.get("/members")

@@ -19,8 +19,9 @@ from functools import partial
 from pathlib import Path
 
 from kvserver.cluster.home import MachineRecord
-from tests.cluster.machines import JoiningProcess, Machines, context_of, until
+from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.namespaces import HOSTS, UNSHARE, become_router, cut, wired
+from tests.support.waiting import until
 from tests.support.writing import writing
 
 CUT_SECONDS = 15
