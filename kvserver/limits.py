@@ -377,6 +377,9 @@ JOIN_CONNECTIONS_MAX = 100
 JOIN_UPKEEP_SECONDS = 0.5
 """How often a member looks whether its certificates, revocation lists and keys are current."""
 
+JOIN_RENEWAL_PAUSE_SECONDS = 3600.0
+"""The pause after a renewal that did not help, since clocks differ: the cluster lists each certificate for good."""
+
 PEER_DIAL_SECONDS = 5.0
 """From dialling a member to its answer: five round trips of a bad link."""
 

@@ -38,7 +38,7 @@ from kvserver.config import Config
 from kvserver.errors import ConfigError, KvError, StartupError
 from kvserver.node.core.engine import Engine
 from kvserver.security.cert_directory import member_hosts
-from kvserver.security.issuing import renewal_time
+from kvserver.security.issuing import needs_renewal
 from kvserver.security.revocation import revoked_serials
 from kvserver.security.settings import CLIENTS_REVOKED
 
@@ -46,13 +46,13 @@ log = logging.getLogger(__name__)
 
 
 def due_request(config: Config, home: Home) -> SigningRequest | None:
-    """Return the request for certificates if they are missing, lack a host, or are two thirds into their life."""
+    """Return the request for certificates if this machine needs new ones."""
     if not (home.path / MEMBERS_CA).exists():
         return None
     hosts = addresses.hosts_of(config, (*config.initial_advertise_peer_urls, *home.record.peer_urls))
-    due = renewal_time(home.path / "member.crt", member_hosts(hosts))
+    is_due = needs_renewal(home.path / "member.crt", home.path / MEMBERS_CA, member_hosts(hosts), datetime.now(UTC))
     is_whole = all((home.path / name).exists() for name in MACHINE_CERTIFICATES)
-    return None if is_whole and due and datetime.now(UTC) < due else home.signing_request(config.name, hosts)
+    return None if is_whole and not is_due else home.signing_request(config.name, hosts)
 
 
 def renew_alone(config: Config, home: Home) -> None:
@@ -64,6 +64,10 @@ def renew_alone(config: Config, home: Home) -> None:
 def _keep(home: Home, files: PemFiles) -> None:
     home.write(only(files, MACHINE_CERTIFICATES))
     log.info("renewed the certificates of this machine")
+
+
+def _warn(trouble: str) -> None:
+    log.warning("tokens or certificates need attention: %s", trouble)
 
 
 @dataclass(slots=True)
@@ -87,6 +91,7 @@ class Upkeep:
     on_removed: Callable[[], None]
     _told: set[str] = field(default_factory=set)
     _has_admin_env: bool = False
+    _paused_until: float = 0.0
 
     async def run(self) -> None:
         """Look again and again, until cancelled; each trouble is logged when it begins."""
@@ -97,7 +102,7 @@ class Upkeep:
             except (KvError, StartupError, OSError, ValueError) as error:
                 troubles = {str(error)}
             for trouble in sorted(troubles - self._told):
-                log.warning("tokens or certificates need attention: %s", trouble)
+                _warn(trouble)
             self._told = troubles
 
     def offer_admin_env(self) -> None:
@@ -149,11 +154,23 @@ class Upkeep:
         if home.read(*public) != public:
             home.write(public)
         self.signer.ask_for_keys()
-        if request := due_request(self.config, home):
-            _keep(home, await self.signer.machine(request, member_id))
+        if request := self._request():
+            self._take(await self.signer.machine(request, member_id))
         certificates = home.read(*MACHINE_CERTIFICATES).values()
         await self.ledger.note_issued(certificates, holder_of("members", self.config.name), member_id)
         self.offer_admin_env()
+
+    def _request(self) -> SigningRequest | None:
+        """Return what to have another member sign now, if anything."""
+        is_paused = asyncio.get_running_loop().time() < self._paused_until
+        return None if is_paused else due_request(self.config, self.home)
+
+    def _take(self, files: PemFiles) -> None:
+        """Keep what another member has signed; if that is due already, asking again at once would not help."""
+        _keep(self.home, files)
+        if due_request(self.config, self.home):
+            self._paused_until = asyncio.get_running_loop().time() + limits.JOIN_RENEWAL_PAUSE_SECONDS
+            _warn("new certificates have wrong dates for this machine: the members' clocks differ")
 
     def _token_trouble(self) -> str:
         path = self.given.token_file
@@ -182,7 +199,7 @@ class Upkeep:
         """Ask the other machines, one after the other, what has become of this member."""
         config, engine, home = self.config, self.engine, self.home
         token = JoinToken.read(self.given.token_file)
-        signing = due_request(config, home)
+        signing = self._request()
         request = {
             "ask": "return",
             "cluster_id": engine.machine.headers.cluster_id,
@@ -202,6 +219,6 @@ class Upkeep:
                 self.on_removed()
                 return set()
             if signing:
-                _keep(home, answer["files"])
+                self._take(answer["files"])
                 return set()
         return failures if signing else set()

@@ -43,7 +43,7 @@ _CERTIFICATES = {"clients": "client.crt", "members": MEMBER_FILES["cert_file"]}
 """The certificate in each holder's folder, by the folder above."""
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9])?")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]*")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")  # no common name is longer
 
 
 class CertDirectory:
@@ -168,7 +168,7 @@ class CertDirectory:
 def check_name(name: str) -> None:
     """Raise ``StartupError`` for a name that a certificate's holder cannot have."""
     if not _NAME.fullmatch(name):
-        raise StartupError(f"{name!r} cannot be the name of a folder: letters, digits and ._@- are allowed")
+        raise StartupError(f"{name!r} cannot be the name of a folder: at most 64 letters, digits and ._@- are allowed")
 
 
 def member_hosts(named: Sequence[str]) -> list[str]:

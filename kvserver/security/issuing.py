@@ -105,11 +105,16 @@ class Authority:
             is_server: whether the holder also accepts connections; all may open them.
             days: how long it is valid, but never longer than the authority itself.
             names_user: whether the name is the common name, which makes a client the user of that name.
+
+        Raises:
+            StartupError: the authority has expired.
         """
         key = serialization.load_pem_public_key(public_key)
         if not isinstance(key, ec.EllipticCurvePublicKey):
             raise ValueError("the key to be signed is not of an elliptic curve")
         until = self._certificate.not_valid_after_utc
+        if until <= datetime.now(UTC):
+            raise StartupError(f"the authority's certificate has expired on {until:%Y-%m-%d}, or this clock is wrong")
         subject = _subject(name) if names_user else _subject(name, NameOID.ORGANIZATIONAL_UNIT_NAME)
         builder = _builder(subject, self._certificate.subject, key, days, until)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -166,10 +171,18 @@ def is_certificate_of(certificate: bytes, public_key: bytes, authority: bytes) -
     return loaded.public_key() == serialization.load_pem_public_key(public_key)
 
 
-def renewal_time(certificate: Path, hosts: Sequence[str]) -> datetime | None:
-    """Return when a certificate is two thirds into its life; None if there is none for all these hosts."""
+def needs_renewal(certificate: Path, authority: Path, hosts: Sequence[str], now: datetime) -> bool:
+    """Return whether a certificate is missing, lacks a host, has not begun, or is two thirds into its life.
+
+    Dates count only where the authority can give better ones.
+    """
     found = _read(certificate, hosts)
-    return None if found is None else _renewal_of(found)
+    if found is None:
+        return True
+    issuer = x509.load_pem_x509_certificate(authority.read_bytes())
+    if now < found.not_valid_before_utc:  # signed by a clock that was ahead
+        return issuer.not_valid_before_utc <= now
+    return _renewal_of(found) <= now and found.not_valid_after_utc < issuer.not_valid_after_utc
 
 
 def self_signed(name: str, hosts: Sequence[str], days: int) -> Issued:

@@ -102,6 +102,7 @@ def test_a_certificate_can_name_nobody(tmp_path: Path) -> None:
         (["member", "m1"], "m1 has no certificate yet: name the hosts or addresses"),
         (["member", "m1", "https://10.0.0.1:2380"], "expected a host name or an IP address, without http:// and port"),
         (["client", "../deploy"], "cannot be the name of a folder"),
+        (["client", "x" * 65], "at most 64"),
         (["revoke", "../deploy"], "has issued nothing to ../deploy"),
         (["revoke", "nobody"], "has issued nothing to nobody"),
         (["member", "both", "10.0.0.1"], ""),
