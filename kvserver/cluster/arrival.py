@@ -40,7 +40,7 @@ from kvserver.web.listener import Listener
 log = logging.getLogger(__name__)
 
 
-async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[str]]:
+async def _ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[str]]:
     """Return how the machines stand that answer, by URL, and why the others do not."""
     failures = []
 
@@ -131,7 +131,7 @@ class Arrival:
             )
         formation = self._formation
         machine = formation.standing().machine
-        answers, self._failures = await ask_standings(formation.whom_to_ask(urls), self._token)
+        answers, self._failures = await _ask_standings(formation.whom_to_ask(urls), self._token)
         standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
         step = formation.decide(urls, standings, self._hindrance(beginning))
         if isinstance(step, Promise):
@@ -169,7 +169,7 @@ class Arrival:
 
     async def _find(self, urls: Sequence[str]) -> list[str]:
         """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
-        answers, self._failures = await ask_standings(urls, self._token)
+        answers, self._failures = await _ask_standings(urls, self._token)
         own = [url for url, answer in answers.items() if answer["id"] == self._home.record.id]
         listen_url = self._config.listen_peer_urls[0]
         seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
@@ -203,6 +203,9 @@ class Arrival:
 
     def _found(self, charter: Charter) -> None:
         home = self._home
+        if str(charter.cluster_id) not in home.record.proposed:  # a copy of a founder's disk from before its promise
+            self._begin_anew(home.record.content)
+            return
         machine = next(founder for founder in charter.founders if founder.id == home.record.id)
         if files := home.record.proposed[str(charter.cluster_id)]:
             home.write(files | Authorities(files).sign_machine(self._signing_request(machine)))

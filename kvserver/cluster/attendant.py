@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvserver.cluster import addresses, restoring
-from kvserver.cluster.arrival import Arrival, ask_standings
-from kvserver.cluster.channel import Answerer
+from kvserver.cluster.arrival import Arrival
+from kvserver.cluster.channel import Answerer, UnknownTokenError, call
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import OPERATOR_URL, Home
 from kvserver.cluster.ledger import TrustLedger
@@ -19,7 +19,7 @@ from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
 from kvserver.cluster.upkeep import Upkeep, renew_alone
 from kvserver.config import Config
-from kvserver.errors import ConfigError
+from kvserver.errors import ConfigError, KvError
 from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
 from kvserver.node.start.data_dir import has_log
@@ -90,8 +90,17 @@ class Attendant:
     async def _refuse_beside_leader(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added to the line of all machines."""
         token = JoinToken.read(self._given.token_file)
-        answers, _ = await ask_standings(await addresses.join_urls(self._given), token)
-        for url, answer in answers.items():
+        for url in await addresses.join_urls(self._given):
+            try:
+                answer = await call(url, token, {"ask": "standing"})
+            except UnknownTokenError as error:
+                raise ConfigError(
+                    f"--force-new-cluster could make a second cluster: {error}. Give this machine the token of that "
+                    "one, or stop that one"
+                ) from error
+            except KvError as error:
+                log.info("no majority found: %s", error)
+                continue
             if answer.get("has_majority"):
                 raise ConfigError(f"--force-new-cluster would make a second cluster: the one at {url} has its majority")
 

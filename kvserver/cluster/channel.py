@@ -55,6 +55,10 @@ class NoAnswerError(KvError):
     code = Code.UNAVAILABLE
 
 
+class UnknownTokenError(NoAnswerError):
+    """A machine runs there, and does not know the token."""
+
+
 class _Encrypted:
     """TLS on a stream. That of asyncio keeps its socket when it is cancelled before the handshake."""
 
@@ -108,15 +112,20 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
         NoAnswerError: there is none.
         KvError: what the machine has answered.
     """
-    address = address_of(url)
+    address, place = address_of(url), url.partition("://")[2]
     try:
         async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS):
             reader, writer = await asyncio.open_connection(address.host, address.port)
         try:
             async with asyncio.timeout(seconds):
-                answer: Json = orjson.loads(await _exchange(reader, writer, token, orjson.dumps(request)))
+                body = await _exchange(reader, writer, token, orjson.dumps(request))
         finally:
             writer.transport.abort()
+        if body is None:
+            raise UnknownTokenError(
+                f"{place}: the token is not accepted there: it was revoked, or is of another cluster"
+            )
+        answer: Json = orjson.loads(body)
     except TimeoutError:
         reason = "no answer in time"
     except (EOFError, ConnectionResetError):
@@ -129,10 +138,13 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
         if "error" in answer:
             raise KvError(answer["error"], answer["code"])
         return answer
-    raise NoAnswerError(f"{url.partition('://')[2]}: {reason}")
+    raise NoAnswerError(f"{place}: {reason}")
 
 
-async def _exchange(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, token: JoinToken, body: bytes) -> bytes:
+async def _exchange(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, token: JoinToken, body: bytes
+) -> bytes | None:
+    """Return the answer; None if the other end does not prove the token."""
     if not writer.is_closing():
         writer.write(JOIN_GREETING)
     if await reader.readexactly(1) != _GO_ON:
@@ -148,7 +160,7 @@ async def _exchange(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, 
     transcript = _hash(machine.certificates()[0]) + await stream.read(_BYTES) + opening
     stream.write(opening + token.proof(transcript))
     if not hmac.compare_digest(await stream.read(_BYTES), token.verifier().proof(transcript)):
-        raise ValueError("the token is not accepted there: it was revoked, or is of another cluster")
+        return None
     stream.write_frame(body)
     return await stream.read_frame()
 

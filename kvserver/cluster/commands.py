@@ -184,6 +184,8 @@ def cert(options: argparse.Namespace) -> str:
 def _client(member: LocalMember, options: argparse.Namespace) -> str:
     check_name(options.name)
     folder = Path(options.out or options.name).absolute()
+    if read_files(folder, KEYS):
+        raise StartupError(f"{folder} holds other authorities, which would be lost; name another folder with --out")
     key = new_key()
     answer = member.ask(
         "sign client",

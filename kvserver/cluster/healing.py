@@ -115,9 +115,9 @@ class Healer:
             return ""
         names = ", ".join(sorted(voter.name or f"{voter.member_id:x}" for voter in voters))
         return (
-            f"the majority is lost, and nobody can be replaced without it: {len(voters) // 2 + 1} of {names} have to "
-            "run with their data and reach each other. If that data is gone for good, start one member that still has "
-            "its own with --force-new-cluster, once, or restore a backup"
+            f"the majority is lost, or this member is cut off from it: {len(voters) // 2 + 1} of {names} have to run "
+            "with their data and reach each other. Only if that data is gone for good, start one member that still "
+            "has its own with --force-new-cluster, once, or restore a backup"
         )
 
     def _act(self) -> None:

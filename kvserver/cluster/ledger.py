@@ -28,17 +28,20 @@ from kvserver.security.cert_directory import ISSUED
 
 SINCE, TOKEN, AUTHORITY, _ISSUED = "since", "token/", "authority/", "issued/"
 
+FORMER_MEMBER = -1
+"""In the place of a member's id: the certificate is from before a restore, so no present member uses it."""
+
 
 def holder_of(kind: str, name: str) -> str:
     """Return one word for one of the ``clients`` or ``members``."""
     return f"{kind}/{quote(name, safe='@')}"
 
 
-def authority_settings(files: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings for the files of authorities: all but their keys."""
+def authority_settings(files: Mapping[str, str], member_id: int = 0) -> dict[str, str]:
+    """Return the settings for the files of authorities but their keys; what they issued gets ``member_id``."""
     settings = {AUTHORITY + name: text for name, text in only(files, PUBLIC).items()}
     for holder, serial in filter(None, map(str.split, files.get(ISSUED, "").splitlines())):
-        settings[f"{_ISSUED}{int(serial, 16):x}"] = f"{holder} 0"
+        settings[f"{_ISSUED}{int(serial, 16):x}"] = f"{holder} {member_id:x}"
     return settings
 
 

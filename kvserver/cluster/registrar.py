@@ -28,7 +28,7 @@ from kvserver.cluster.channel import Json
 from kvserver.cluster.formation import Applicant, Standing
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import Home
-from kvserver.cluster.ledger import AUTHORITY, TOKEN, TrustLedger, authority_settings
+from kvserver.cluster.ledger import AUTHORITY, FORMER_MEMBER, TOKEN, TrustLedger, authority_settings
 from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import Verifier
 from kvserver.config import Config
@@ -77,7 +77,8 @@ class Registrar:
         await self._ledger.catch_up()
         first = self._home.record.first_token
         if first and self._home.record.promise and not self._ledger.has_begun:
-            settings = {TOKEN + Verifier.decode(first).id: first, **authority_settings(self._home.read(*SAVED))}
+            settings = authority_settings(self._home.read(*SAVED), FORMER_MEMBER)
+            settings[TOKEN + Verifier.decode(first).id] = first
             try:
                 await self._ledger.begin(settings)
             except KvError as error:
@@ -133,6 +134,9 @@ class Registrar:
 
     async def _admit(self, machine: Applicant) -> Json | None:
         """Make a machine a member; return the answer instead if asking again would not help."""
+        known = self._engine.machine.membership.get(machine.id)
+        if known and (known.client_urls or not known.is_learner):
+            return {"removed": True}  # who joins has no log, so needs another id than one that may have had one
         try:
             await self._healer.admit(machine)
         except errors.MemberNotFoundError:

@@ -186,6 +186,7 @@ def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
 def test_a_lost_majority_is_told(tended: Tended) -> None:
     tended.cluster.isolate(tended.follower.member_id)
     tended.wait(16)
+    assert "or this member is cut off" in tended.report().waiting[0]
     assert "--force-new-cluster" in tended.report().waiting[0]
     assert tended.healers[tended.follower.member_id].samples()["kvserver_cluster_waiting"] == 1
 

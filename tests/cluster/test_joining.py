@@ -57,6 +57,8 @@ def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_back
         assert not is_refused(m1, thief)
         kvserver("cert", "revoke", "thief", env=m3.admin_env())
         until(lambda: all(is_refused(machine, thief) for machine in machines))
+        lost_admin = context_of(m3.admin_env())
+        until(lambda: "is a member" in kvserver("cert", "revoke", "m3", env=m1.admin_env(), code=1))
         kvserver("cert", "save", tmp_path / "authorities", env=m1.admin_env())
         tokens.append(kvserver("token", "rotate", "--data-dir", m2.data_dir))
         kvserver("token", "list", env=m1.admin_env())  # returns when m1 has applied the new one
@@ -99,6 +101,10 @@ def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_back
         assert is_refused(m2, thief)
         assert not list(m1.data_dir.rglob("*.db"))
         kvserver("cert", "revoke", "shop", env=m1.admin_env())
+        assert not is_refused(m1, lost_admin)
+        kvserver("cert", "revoke", "m3", env=m1.admin_env())
+        until(lambda: is_refused(m1, lost_admin))
+        assert not is_refused(m1, context_of(m3.admin_env()))
 
 
 def test_an_old_token_founds_nothing_but_restores_with_new_authorities(tmp_path: Path) -> None:

@@ -1,0 +1,200 @@
+"""What a member refuses to a machine that has a token, and how certificates are renewed when clocks are wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import Mock, patch
+
+import orjson
+import pytest
+import pytest_asyncio
+
+from kvserver import limits
+from kvserver.cluster import upkeep
+from kvserver.cluster.authorities import SAVED, Authorities, new_authorities, read_files
+from kvserver.cluster.channel import Json, call
+from kvserver.cluster.formation import Applicant
+from kvserver.cluster.home import Home, MachineRecord
+from kvserver.cluster.registrar import Registrar
+from kvserver.cluster.tokens import JoinToken
+from kvserver.config import Config
+from kvserver.errors import ConfigError, KvError, StartupError
+from kvserver.node.core import leader_calls
+from kvserver.security import issuing
+from kvserver.security.cert_directory import AUTHORITY_DAYS, CertDirectory
+from kvserver.server import Server
+from tests.cluster.machines import Machines, kvserver
+from tests.support.waiting import eventually
+
+
+class Pair:
+    """The voter ``m1`` and a spare, within this process."""
+
+    def __init__(self, machines: Machines) -> None:
+        self.machines = machines
+        self.m1, self.spare = machines["m1"], machines.add("spare")
+        self.voter_server, self.spare_server = Server(self.m1.config()), Server(self.spare.config())
+
+    async def command(self, *words: object, code: int = 0) -> str:
+        return await asyncio.to_thread(kvserver, *words, "--data-dir", self.m1.data_dir, code=code)
+
+    async def renew(self, **changes: object) -> Json:
+        """Ask for certificates as the spare does when its own have ended."""
+        request = {
+            "ask": "return",
+            "cluster_id": self.voter_server.service.cluster_id,
+            "machine": Applicant(self.spare_server.service.member_id, "spare", (f"https://{self.spare.peer_address}",)),
+            "signing": Home(self.spare.data_dir).signing_request("spare", []),
+            "certificate": (self.spare.home / "member.crt").read_text(),
+        }
+        return await call(f"https://{self.m1.peer_address}", JoinToken.read(self.m1.token_file), request | changes)
+
+
+@pytest_asyncio.fixture
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
+    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 0.05)
+    with Machines(tmp_path, 1, start=False) as machines:
+        pair = Pair(machines)
+        async with pair.voter_server, pair.spare_server:
+            yield pair
+
+
+@pytest.mark.asyncio
+async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_run(pair: Pair) -> None:
+    def has_joined(home: Home, starting: asyncio.Task[None]) -> bool:
+        if starting.done():
+            starting.result()
+        home.load()
+        return bool(home.record.cluster_id)
+
+    for number, original in enumerate((pair.voter_server, pair.spare_server)):
+        clone = pair.machines.add(f"clone{number}")  # from an image made while the original waited for its cluster
+        home = Home(clone.data_dir)
+        home.create()
+        home.save(MachineRecord(original.service.member_id))
+        server = Server(clone.config())
+        starting = asyncio.create_task(server.start())
+        try:
+            await eventually(partial(has_joined, home, starting))
+            assert home.record.id != original.service.member_id
+        finally:
+            starting.cancel()
+            await asyncio.wait([starting])
+            await server.stop()
+
+
+@pytest.mark.asyncio
+async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None:
+    assert "member.crt" in (await pair.renew())["files"]
+    own, other = (Home(one.data_dir).signing_request("spare", []) for one in (pair.spare, pair.m1))
+    urls = (f"https://{pair.spare.peer_address}",)
+    unlisted = Authorities(read_files(pair.m1.home, SAVED)).sign_machine(own)["member.crt"]
+    for changes in (
+        {"signing": other},
+        {"certificate": Authorities(new_authorities(1)).sign_machine(own)["member.crt"]},
+        {"machine": Applicant(pair.voter_server.service.member_id, "spare", urls)},
+        {"machine": Applicant(1, "spare", urls), "certificate": unlisted},
+    ):
+        with pytest.raises(KvError, match="not that of this member"):
+            await pair.renew(**changes)
+    with pytest.raises(KvError, match="belongs to another cluster"):
+        await pair.renew(cluster_id=1)
+
+
+@pytest.mark.asyncio
+async def test_a_token_that_is_revoked_after_its_proof_gets_nothing(pair: Pair) -> None:
+    catch_up = Registrar.catch_up
+
+    async def lagging(registrar: Registrar) -> None:
+        if asyncio.current_task() in pair.voter_server._attendant._answerer._tasks:
+            await registrar._revoke_token({"id": JoinToken.read(pair.m1.token_file).verifier().id})
+        await catch_up(registrar)
+
+    with patch.object(Registrar, "catch_up", lagging), pytest.raises(KvError, match="the token was revoked"):
+        await pair.renew()
+
+
+@pytest.mark.asyncio
+async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> None:
+    spare_id, answers = pair.spare_server.service.member_id, []
+    engine = pair.voter_server.service._engine
+    engine.answer(spare_id, leader_calls.WANT_KEYS, orjson.dumps({"id": spare_id}), answers.append)
+    assert "voters only" in str(answers)
+
+
+@pytest.mark.asyncio
+async def test_no_second_cluster_is_forced_with_a_revoked_token(pair: Pair) -> None:
+    await pair.spare_server.stop()
+    await pair.command("token", "rotate")
+    with pytest.raises(ConfigError, match="could make a second cluster"):
+        async with Server(replace(pair.spare.config(), force_new_cluster=True)):
+            pass
+
+
+@pytest.mark.asyncio
+async def test_a_clients_files_do_not_overwrite_authorities(pair: Pair, tmp_path: Path) -> None:
+    certs = CertDirectory(tmp_path / "certs")
+    certs.create()
+    before = read_files(certs.path, SAVED)
+    assert "name another folder" in await pair.command("cert", "client", "shop", "--out", certs.path, code=1)
+    assert read_files(certs.path, SAVED) == before
+
+
+@contextmanager
+def days_later(days: int, *modules: ModuleType) -> Iterator[None]:
+    clock = Mock(now=lambda zone: datetime.now(zone) + timedelta(days=days))
+    with pytest.MonkeyPatch.context() as patches:
+        for module in modules or (upkeep, issuing):
+            patches.setattr(module, "datetime", clock)
+        yield
+
+
+@pytest.mark.asyncio
+async def test_a_spare_whose_clock_is_ahead_says_so_and_renews_once(
+    pair: Pair, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    pair.voter_server._attendant._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
+    with patch.object(upkeep, "renew_alone") as looks, days_later(300, upkeep):
+        await eventually(lambda: "renewed the certificates" in caplog.text)
+        looks.reset_mock()
+        await eventually(lambda: looks.call_count >= 3)
+    assert caplog.text.count("renewed the certificates") == 1
+    assert "clocks differ" in caplog.text
+
+
+@pytest.fixture
+def voter(tmp_path: Path) -> Home:
+    home = Home(tmp_path)
+    home.create()
+    home.write(new_authorities(1))
+    upkeep.renew_alone(Config(), home)
+    return home
+
+
+def renews(home: Home, day: int) -> bool:
+    before = home.read("member.crt")
+    with days_later(day):
+        upkeep.renew_alone(Config(), home)
+    return home.read("member.crt") != before
+
+
+def test_a_certificate_signed_by_a_clock_that_was_ahead_is_replaced(voter: Home) -> None:
+    assert [renews(voter, day) for day in (-1000, 260, 270, 0, 0)] == [False, False, True, True, False]
+
+
+def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: Home) -> None:
+    assert [renews(voter, AUTHORITY_DAYS + day) for day in (-30, -1, 0, 1)] == [True, False, False, False]
+
+
+def test_an_authority_that_has_ended_says_so(voter: Home) -> None:
+    with pytest.raises(StartupError, match="the authority's certificate has expired"):
+        renews(voter, AUTHORITY_DAYS + 1)
