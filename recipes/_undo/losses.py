@@ -18,6 +18,7 @@ from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import Event, KeyValue
 from kvserver.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvserver.wire.faults import GrpcError
+from recipes._undo.records import is_bookkeeping, is_routine
 from recipes.client.client import Client
 from recipes.client.keys import resolve
 from recipes.client.rpc import MessageStream
@@ -44,11 +45,13 @@ class Loss:
         revision: The revision.
         deleted: The keys that it deleted, as they were.
         overwritten: The keys that it gave another value, as they were.
+        by_recipe: Whether it wrote a key of a recipe's bookkeeping.
     """
 
     revision: int
     deleted: list[KeyValue] = field(default_factory=list)
     overwritten: list[KeyValue] = field(default_factory=list)
+    by_recipe: bool = False
 
     @property
     def items(self) -> list[KeyValue]:
@@ -57,8 +60,8 @@ class Loss:
 
     @property
     def is_routine(self) -> bool:
-        """Whether it is about leased keys alone, which come and go all day: locks, registered services."""
-        return all(item.lease for item in self.items)
+        """Whether programs do this all day, so that it is hardly the mistake that somebody looks for."""
+        return is_routine(self.items, by_recipe=self.by_recipe)
 
 
 async def newest_revision(client: Client, prefix: bytes) -> int:
@@ -100,16 +103,20 @@ async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, o
     """
     deleted: dict[int, list[KeyValue]] = defaultdict(list)
     overwritten: dict[int, list[KeyValue]] = defaultdict(list)
+    by_recipes: set[int] = set()
     async with aclosing(replay(client, prefix, first, last)) as events:
         async for event in events:
             is_deletion, revision = event.type == Event.DELETE, event.kv.mod_revision
+            if not is_deletion and is_bookkeeping(event.kv.key):
+                by_recipes.add(revision)
             if not is_deletion and (event.kv.version == 1 or not overwrites):
                 continue
             if not event.HasField("prev_kv"):
                 raise CompactedError(compact_revision=revision)
             if is_deletion or event.prev_kv.value != event.kv.value:
                 (deleted if is_deletion else overwritten)[revision].append(event.prev_kv)
-    return [Loss(each, deleted[each], overwritten[each]) for each in sorted({*deleted, *overwritten})]
+    revisions = sorted({*deleted, *overwritten})
+    return [Loss(each, deleted[each], overwritten[each], each in by_recipes) for each in revisions]
 
 
 async def replay(client: Client, prefix: bytes, first: int, last: int) -> AsyncGenerator[Event, None]:

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes._undo.losses import Loss
+from recipes._undo.records import is_held
 from recipes.client.client import Client
 from recipes.client.listing import list_range
 from recipes.inventory.leases import lives_of
-from recipes.inventory.locks import queue_of
-
-_CLAIM = re.compile(rb"[./]claims/")
-"""In the keys that say who works on an item of a queue, or on a run of a timetable."""
 
 
 class Fate(Enum):
@@ -74,19 +70,13 @@ async def make_plan(
     def fate(item: KeyValue, current: KeyValue | None) -> Fate:
         if item.lease in ended:
             return Fate.EXPIRED
-        if _is_held(item):
+        if is_held(item):
             return Fate.RELEASED
         if current is None:
             return Fate.DELETED
         return Fate.OVERWRITTEN if overwrite or current.mod_revision == mistake else Fate.NEWER
 
     return [Reversal(old[key], present.get(key), fate(old[key], present.get(key))) for key in keys]
-
-
-def _is_held(item: KeyValue) -> bool:
-    """Return whether a key says who holds something. Its owner has let go, and would never delete it a second time."""
-    is_claim = _CLAIM.search(item.key) is not None
-    return bool(item.lease) and (is_claim or queue_of(item.key, item.lease) is not None)
 
 
 async def _ended_leases(client: Client, leases: Iterable[int]) -> set[int]:

@@ -1,4 +1,8 @@
-"""Writes old values back, in txns that hold only while each key is as it was when the plan was made."""
+"""Writes old values back, in txns that hold only while each key is as it was when the plan was made.
+
+Keys come back in the order in which they were written. Where a revision is a message's offset or a configuration's
+version, its keys begin a txn: so they get a revision that no other message or version has.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from kvserver.errors import RequestTooLargeError, TooManyOperationsError
 from recipes._undo.plan import Reversal
+from recipes._undo.records import is_dated
 from recipes.client.client import Client
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -26,15 +31,20 @@ class UndoWriter:
         total: How many keys are to be written.
         written: How many were.
         missed: Keys that were left alone, as somebody wrote them or their lease ended after the plan was made.
+        too_large: Keys that the servers take in no txn, not even alone.
     """
 
     def __init__(self, client: Client, plan: Sequence[Reversal]) -> None:
         self._client = client
         # Overwriting comes last: up to then an interrupted undo has not become the last change itself.
-        self._steps = sorted((step for step in plan if step.fate.is_written), key=lambda step: step.current is not None)
+        self._steps = sorted(
+            (step for step in plan if step.fate.is_written),
+            key=lambda step: (step.current is not None, step.old.mod_revision),
+        )
         self.total = len(self._steps)
         self.written = 0
         self.missed: list[bytes] = []
+        self.too_large: list[bytes] = []
 
     async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Write everything.
@@ -79,6 +89,8 @@ class UndoWriter:
             await self._write(steps[len(steps) // 2 :])
         elif has_expired:
             self.missed.append(steps[0].old.key)
+        elif is_too_much:
+            self.too_large.append(steps[0].old.key)
         else:
             raise error
 
@@ -88,11 +100,14 @@ def _seen(step: Reversal) -> int:
 
 
 def _batches(steps: Sequence[Reversal]) -> Iterator[list[Reversal]]:
+    dated = {step.old.mod_revision for step in steps if is_dated(step.old.key)}
     batch: list[Reversal] = []
     filled = 0
     for step in steps:
         size = 3 * len(step.old.key) + len(step.old.value)  # the key is in the compare and in both branches
-        if batch and (len(batch) == TXN_KEYS_MAX or filled + size > TXN_BYTES_MAX):
+        is_full = len(batch) == TXN_KEYS_MAX or filled + size > TXN_BYTES_MAX
+        revision = step.old.mod_revision
+        if batch and (is_full or (revision in dated and revision != batch[-1].old.mod_revision)):
             yield batch
             batch, filled = [], 0
         batch.append(step)

@@ -21,11 +21,13 @@ from recipes._undo import losses, moments
 from recipes.ctl.cli import main
 from recipes.ctl.core import progress
 from recipes.ctl.recovery import keydiff
-from recipes.sync import Client, Delete, Put
+from recipes.sync import Client, ConfigStore, Cron, Delete, Put, Queue, Topic
 from recipes.testing import EmbeddedNode
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.platforms import not_on_windows
 from tests.support.processes import refusing_port
+
+pytestmark = pytest.mark.processes
 
 
 class Keyboard(io.BytesIO):
@@ -58,10 +60,9 @@ class Folder:
     def put(self, **values: str) -> int:
         return [self.kv.put(key, value).revision for key, value in values.items()][-1]
 
-    def fill(self, count: int) -> dict[str, str]:
+    def fill(self, count: int) -> None:
         for first in range(0, count, 50):
             self.kv.txn(then=[Put(f"k{n:04}", str(n)) for n in range(first, first + 50)])
-        return self.state()
 
     def wipe(self) -> int:
         return self.kv.delete("", prefix=True).revision
@@ -81,6 +82,8 @@ def server(request: pytest.FixtureRequest) -> Iterator[EmbeddedNode | GenuineEtc
 
 @pytest.fixture
 def folder(server: EmbeddedNode | GenuineEtcd, namespace: str) -> Iterator[Folder]:
+    if isinstance(server, GenuineEtcd) and server.returncode is not None:  # 3.5.1 dies of a cancelled txn of reads
+        server.start()
     with Client(server.endpoint, namespace=namespace, timeout=60) as kv:
         yield Folder(server.endpoint, namespace, kv)
 
@@ -119,6 +122,54 @@ def test_one_change_is_undone_with_what_it_overwrote(folder: Folder) -> None:
     folder.put(c="typo")
     assert '~ @c\n    - "typo"\n    + "3"' in folder.kvctl("undelete @ --last-change -y")
     assert folder.state() == {"a": "1", "b": "newer", "c": "3"}
+
+
+def test_the_last_deletion_is_undone_with_the_rest_of_its_txn(folder: Folder) -> None:
+    folder.put(a="1", b="2")
+    folder.kv.txn(then=[Put("a", "x"), Delete("b")])
+    folder.kvctl("undelete @ -y")
+    assert folder.state() == {"a": "1", "b": "2"}
+
+
+def test_what_recipes_have_done_since_is_not_taken_for_the_mistake(folder: Folder) -> None:
+    queue, topic = Queue(folder.kv, "mail", retry_delay=0), Topic(folder.kv, "orders")
+    queue.put("lost")
+    mistake = folder.wipe()
+    queue.put("sent")
+    with queue.consumer(ttl=600) as jobs:
+        jobs.claim(timeout=60).nack("not now")
+        jobs.claim(timeout=60).ack()
+    offset = topic.publish("handled")
+    with topic.consume("billing", shards=1, ttl=600) as deliveries:
+        deliveries.next(timeout=60).done()
+    assert topic.trim(through=offset) == 1
+    with Cron(folder.kv, "report", 3600, late=3600, retry=True) as cron:
+        cron.next(timeout=60)
+        cron.done()
+    assert [one["revision"] for one in json.loads(folder.kvctl("undelete @ --list --limit 1 -w json"))] == [mistake]
+    folder.kvctl("undelete @ -y")
+    assert [item.text for item in folder.kv.range("queues/mail/ready/", prefix=True)] == ["lost"]
+
+
+def test_messages_and_versions_come_back_in_their_order(folder: Folder) -> None:
+    topic, store = Topic(folder.kv, "orders"), ConfigStore(folder.kv, "app")
+    for number in range(6):
+        topic.publish(str(number))
+        store.publish(json.dumps({"size": number}), why=str(number))
+    folder.wipe()
+    folder.kvctl("undelete @ -y")
+    messages, history = topic.messages(), store.history()
+    assert ["".join(one.text for one in messages), "".join(one.why for one in history)] == ["012345", "543210"]
+    assert len({one.offset for one in messages}) == len({one.version for one in history}) == 6
+    assert store.current().why == "5"
+
+
+def test_a_key_that_fits_no_txn_is_named_and_holds_up_no_other(folder: Folder) -> None:
+    large = "a" * 1000
+    folder.put(**{large: "x" * (3 * 2**19 - 1500)}, b="2")
+    folder.wipe()
+    assert f"too large for a txn (raise the members' --max-request-bytes): @{large}" in folder.kvctl("undelete @ -y", 1)
+    assert folder.state() == {"b": "2"}
 
 
 @pytest.mark.parametrize("source", ["history", "file"])
@@ -160,15 +211,16 @@ def test_an_undo_shows_progress_and_goes_on_after_ctrl_c(folder: Folder, monkeyp
             return super().write(text)
 
     monkeypatch.setattr(progress, "PATIENCE_SECONDS", 0)
+    folder.fill(400)
     folder.put(x="x" * 900_000, y="y" * 900_000)
-    whole = folder.fill(400)
+    whole = folder.state()
     revision = folder.wipe()
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs inherit "ignore"
     try:
         said = folder.kvctl("undelete @ --last-change -y", 130, screen=Screen())
     finally:
         signal.signal(signal.SIGINT, before)
-    assert f"go on with: kvctl undelete @ --change {revision}" in said
+    assert f"go on with: kvctl undelete @ --change {revision} --endpoints={folder.endpoint}\n" in said
     assert 128 <= len(folder.state()) <= 256
     folder.kvctl("undelete @ --last-change -y")
     assert folder.state() == whole

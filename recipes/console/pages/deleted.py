@@ -98,6 +98,8 @@ async def undelete(visit: Visit) -> Done:
         text = f"Stopped after {many(writer.written, 'key')}: {error.message}. Do it again for the rest."
         raise RequestError(text, 503) from None
     missed = f" {many(len(writer.missed), 'key')} left alone: written or expired meanwhile." if writer.missed else ""
+    if writer.too_large:
+        missed += f" {many(len(writer.too_large), 'key')} too large for a txn: raise the members' --max-request-bytes."
     return Done(
         f"Brought back {many(writer.written, 'key')}.{missed}", visit.link("/keys", below=visit.query.raw("below"))
     )

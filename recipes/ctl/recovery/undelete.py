@@ -48,6 +48,7 @@ def run(invocation: Invocation) -> None:
     """Bring back keys below a prefix."""
     flags = invocation.flags
     _check_arguments(invocation)
+    connection = _connection_flags(invocation)
     if flags.on("list"):
         records = connected(invocation, partial(_list_losses, invocation))
         show(invocation, records, ("revision", "time", "deleted", "overwritten", "first_key"))
@@ -65,7 +66,7 @@ def run(invocation: Invocation) -> None:
     elif not flags.on("dry-run"):
         if not flags.on("yes"):
             _ask(invocation, count)
-        connected(invocation, partial(_write, invocation, offer))
+        connected(invocation, partial(_write, invocation, offer, connection))
 
 
 def _check_arguments(invocation: Invocation) -> None:
@@ -83,6 +84,17 @@ def _check_arguments(invocation: Invocation) -> None:
     chosen += [name for name in ("last-change", "list") if flags.on(name)]
     if len(chosen) > 1 and chosen != ["from", "rev"]:
         raise bad_args(f"choose one of --{' and --'.join(chosen)}")
+
+
+def _connection_flags(invocation: Invocation) -> list[str]:
+    """Return the typed flags that lead to the same cluster, without a password. Call before the environment is read."""
+    flags = invocation.flags
+    values = {
+        "endpoints": ",".join(flags.texts("endpoints")),
+        "user": flags.text("user").partition(":")[0],
+        **{name: flags.text(name) for name in ("cacert", "cert", "key")},
+    }
+    return [f"--{name}={shlex.quote(value)}" for name, value in values.items() if name in flags.given]
 
 
 # where the keys come from
@@ -155,8 +167,10 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     else:
         async with aclosing(_losses(invocation, client, newest, overwrites=flags.on("last-change"))) as losses:
             loss = await anext(losses, None)
+        if loss is not None and not flags.on("last-change"):  # the search has left out what the same txn overwrote
+            (loss,) = await read_losses(client, invocation.args[0], loss.revision, loss.revision)
     if loss is None:
-        where = f"revision {revision}" if revision else "the history, leased keys aside,"
+        where = f"revision {revision}" if revision else "the history, routine aside,"
         what = "deletion or overwriting" if revision or flags.on("last-change") else "deletion"
         raise LookupError(f"{where} has no {what} of keys that begin with {invocation.words[0]!r}: see --list")
     plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
@@ -242,10 +256,10 @@ def _ask(invocation: Invocation, count: int) -> None:
         raise CommandError(EXIT_ERROR, "nothing was written: answer y, or give --yes")
 
 
-async def _write(invocation: Invocation, offer: UndoOffer, client: Client) -> None:
+async def _write(invocation: Invocation, offer: UndoOffer, connection: Sequence[str], client: Client) -> None:
     writer = UndoWriter(client, offer.plan)
     progress = ProgressLine(invocation, "brought back")
-    again = f"undelete {shlex.quote(invocation.words[0])} {offer.flags}"
+    again = " ".join(["undelete", shlex.quote(invocation.words[0]), offer.flags, *connection])
     again += " --overwrite" if invocation.flags.on("overwrite") else ""
 
     def done() -> str:
@@ -259,9 +273,16 @@ async def _write(invocation: Invocation, offer: UndoOffer, client: Client) -> No
         raise
     progress.end()
     invocation.line(f"Brought back {_keys(writer.written)}.")
-    if writer.missed:
-        names = ", ".join(map(key_name, writer.missed[:SHOWN])) + (", ..." if len(writer.missed) > SHOWN else "")
-        raise CommandError(EXIT_ERROR, f"{_keys(len(writer.missed))} left alone, written or expired meanwhile: {names}")
+    left = {
+        "left alone, written or expired meanwhile": writer.missed,
+        "too large for a txn (raise the members' --max-request-bytes)": writer.too_large,
+    }
+    if reasons := [f"{_keys(len(keys))} {why}: {_names(keys)}" for why, keys in left.items() if keys]:
+        raise CommandError(EXIT_ERROR, "; ".join(reasons))
+
+
+def _names(keys: Sequence[bytes]) -> str:
+    return ", ".join(map(key_name, keys[:SHOWN])) + (", ..." if len(keys) > SHOWN else "")
 
 
 def _keys(count: int) -> str:
