@@ -10,6 +10,7 @@ import signal
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -75,6 +76,7 @@ def once(store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Once:
         ("key('apple')", b"\xff\r\n"),
         ("key('app', 1) ~ key('app') | default(2) ~ env('NO', 3) ~ env('ZONE')", b"123a"),
         ("(key('app/db/pool') | from_yaml).size | to_yaml", b"3"),
+        ("('at: 22:30' | from_yaml).at", b"22:30"),
         ("ls('app') | to_json", '{"name": "café"}'.encode()),
         ("tree('app/') | join(' ')", b"db/pool name"),
     ],
@@ -144,6 +146,12 @@ def test_owner_mode_and_links_stay_and_equal_bytes_do_nothing(once: Once) -> Non
     assert FILE.stat().st_mode & 0o777 == 0o600
 
 
+def test_an_owner_that_cannot_be_kept_is_named(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fchown", Mock(side_effect=PermissionError(1, "Operation not permitted")))
+    assert "run kvctl as that user" in once("in.j2:out", code=1)
+    assert FILE.read_text() == "old\n"
+
+
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
@@ -160,11 +168,13 @@ def test_a_failure_puts_all_files_back(once: Once, flags: list[str], said: str) 
     assert FILE.read_text() == "old\n"
 
 
-def test_what_a_killed_process_left_unchecked_is_checked(once: Once, store: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["out", "first"])
+def test_what_a_killed_process_left_unchecked_is_checked(once: Once, store: str, tmp_path: Path, name: str) -> None:
     with Daemons(tmp_path, store) as daemons:
-        assert daemons.start("kvctl", "template", "in.j2:out", "--check=kill -9 $PPID").wait() == -signal.SIGKILL
-    assert FILE.read_text() == "new\n"
-    once("in.j2:out", "--check=false", code=1)
+        assert daemons.start("kvctl", "template", f"in.j2:{name}", "--check=kill -9 $PPID").wait() == -signal.SIGKILL
+    assert Path(name).read_text() == "new\n"
+    once(f"in.j2:{name}", "--check=false", code=1)
+    assert not Path("first").exists()
     assert FILE.read_text() == "old\n"
 
 

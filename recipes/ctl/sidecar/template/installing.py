@@ -1,7 +1,8 @@
 """Putting new files in place: write them beside the old ones, check, rename, reload; or else put the old ones back.
 
-A copy of each old file lies beside it from before the rename until after the reload. One that is found later tells of a
-process that was killed in between: the file may be neither checked nor loaded, so it is installed once more.
+A copy of each old file, or a mark that there was none, lies beside it from before the rename until after the reload.
+One that is found later tells of a process that was killed in between: the file may be neither checked nor loaded, so it
+is installed once more.
 """
 
 from __future__ import annotations
@@ -68,13 +69,18 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
         undo.pop_all()
     for target in changed:
         _beside(target, "old").unlink(missing_ok=True)
+        _beside(target, "none").unlink(missing_ok=True)
     return changed
 
 
 def _is_installed(target: TargetFile, content: bytes) -> bool:
-    if content_of(target.destination) != content or _beside(target, "old").exists():
+    if content_of(target.destination) != content or _is_unfinished(target):
         return False
     return sys.platform == "win32" or target.mode in (None, stat.S_IMODE(target.destination.stat().st_mode))
+
+
+def _is_unfinished(target: TargetFile) -> bool:
+    return _beside(target, "old").exists() or _beside(target, "none").exists()
 
 
 def _beside(target: TargetFile, role: str) -> Path:
@@ -85,11 +91,15 @@ def _beside(target: TargetFile, role: str) -> Path:
 def _replace(target: TargetFile, undo: ExitStack) -> None:
     """Rename the new file, in such a way that going back needs no space on the disk."""
     path, old = target.destination, _beside(target, "old")
-    if not old.exists() and (present := content_of(path)) is not None:
+    if not _is_unfinished(target) and (present := content_of(path)) is not None:
         copy = _beside(target, "copy")
         undo.callback(copy.unlink, missing_ok=True)
         _write(copy, present, path, None)
         copy.replace(old)
+    if not old.exists():
+        mark = _beside(target, "none")
+        mark.touch()
+        undo.callback(mark.unlink, missing_ok=True)
     _beside(target, "new").replace(path)
     if old.exists():
         undo.callback(old.replace, path)
@@ -106,7 +116,11 @@ def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o666 if mode is None else 0o600)) as file:
         if sys.platform != "win32":
             if model is not None:
-                os.fchown(file.fileno(), model.st_uid, model.st_gid)
+                try:
+                    os.fchown(file.fileno(), model.st_uid, model.st_gid)
+                except PermissionError:
+                    owner = f"{model.st_uid}:{model.st_gid}"
+                    raise PermissionError(f"{like} belongs to {owner}: run kvctl as that user and group") from None
             if mode is not None:
                 os.fchmod(file.fileno(), mode)
         file.write(content)

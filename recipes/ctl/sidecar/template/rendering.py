@@ -21,6 +21,7 @@ import yaml
 
 from kvserver.textfile import decode_text
 from recipes.client.keys import to_bytes, to_text
+from recipes.config.syntax import Loader
 from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.view import Selection
@@ -75,7 +76,7 @@ class FileRenderer:
         )
         self._jinja.filters.update(
             from_json=lambda text: json.loads(decode_text(to_bytes(str(text)))),
-            from_yaml=lambda text: yaml.safe_load(decode_text(to_bytes(str(text)))),
+            from_yaml=lambda text: yaml.load(decode_text(to_bytes(str(text))), Loader),
             to_json=_to_json,
             to_yaml=_to_yaml,
             split_url=lambda text: urlsplit(str(text)),
