@@ -118,7 +118,7 @@ class Mirror(WatchSink):
 
     def _resume(self) -> None:
         if not self._closed and self._relisting is None:
-            self._relisting = asyncio.get_running_loop().create_task(self._relist())
+            self.relist()
 
     def wake(self) -> None:
         """Follow again if this is a forked child where that has not begun; for whoever reads the mirror."""
@@ -168,11 +168,11 @@ class Mirror(WatchSink):
             self._stale_since = now() - cached.age_seconds
             # The revision stays 0: nothing says that the servers that come back are at least as far.
             self.state = dict(cached.state)
-            self._relisting = asyncio.get_running_loop().create_task(self._relist())
+            self.relist()
             self._on_change([Change(key, None, kv, 0) for key, kv in cached.state.items()])
         else:
             self._begun = True
-            self._take(state, revision, first=True)
+            self.take_listing(state, revision, first=True)
 
     async def close(self) -> None:
         """Stop following; the state stays as it is."""
@@ -189,6 +189,16 @@ class Mirror(WatchSink):
         """List anew and tell the differences, as after a compaction; for those who trust nothing."""
         await self._list_and_take()
 
+    def relist(self, delay: float = 0.0) -> None:
+        """List anew in the background after so many seconds, until servers answer; for a mirror that has no watch."""
+        self._relisting = asyncio.get_running_loop().create_task(self._relist(delay))
+
+    def cancel_recheck(self) -> None:
+        """Give up the listing that is due after an outage. The next resumption of the watch asks for another."""
+        if self._rechecking is not None:
+            self._rechecking.cancel()
+            self._rechecking = None
+
     async def _list_and_take(self) -> bool:
         """List anew, take the listing, and return True, unless newer events came meanwhile.
 
@@ -200,15 +210,15 @@ class Mirror(WatchSink):
             return False
         if revision < known:
             logger.warning("mirror of %r: the store began anew at revision %d, after %d", self._key, revision, known)
-        self._take(state, revision)
+        self.take_listing(state, revision)
         return True
 
     async def _list(self) -> tuple[State, int]:
         """Read everything as of one revision."""
         return await list_range(self._client.rpc, self._key, self._end)
 
-    def _take(self, state: State, revision: int, *, first: bool = False) -> None:
-        """Replace the state by a listing, tell the differences, follow from there."""
+    def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
+        """Replace the state by a listing, tell the differences, follow from there. Subclasses may extend it."""
         old = self.state
         changes = [Change(key, old[key], None, revision) for key in old if key not in state]
         for key, new in state.items():
@@ -292,7 +302,7 @@ class Mirror(WatchSink):
         if isinstance(error, CompactedError):
             logger.info("mirror of %r: %s; listing anew", self._key, error)
             delay = random.random() * RELIST_SECONDS_MAX if isinstance(error, StoreReplacedError) else 0.0
-            self._relisting = asyncio.get_running_loop().create_task(self._relist(delay))
+            self.relist(delay)
             return
         self._end_with(error)
 
@@ -307,7 +317,7 @@ class Mirror(WatchSink):
         """The level at which to log that the mirror ended: whoever closes the client means it."""
         return logging.DEBUG if self._client._core.watches.closed else logging.ERROR
 
-    async def _relist(self, delay: float = 0.0) -> None:
+    async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)
         backoff = Backoff()
         while not self._closed:

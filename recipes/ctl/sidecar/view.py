@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from recipes._parts.filecache import State
 from recipes._parts.mirror import Change, Mirror
-from recipes.client.backoff import BACKOFF_SECONDS_MAX, Backoff
+from recipes.client.backoff import BACKOFF_SECONDS_MAX
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.ctl.sidecar.backends import service_of
@@ -28,6 +28,9 @@ logger = logging.getLogger(__name__)
 
 SETTLE_SECONDS = BACKOFF_SECONDS_MAX + 0.2
 """A little longer than another client pauses between two attempts to connect."""
+
+REFUSED_SECONDS = 1.0
+"""Between two attempts to read what the servers refuse."""
 
 Changes = Mapping[str, bytes | None]
 """New values by key; None for a key that is gone."""
@@ -120,10 +123,12 @@ class _SteadyMirror(Mirror):
         super().__init__(client, key, on_change=self._note, on_failed=self._refused, single=not selection.is_prefix)
         self.expects_another_store = False
         self.has_another_store = False
+        self._namespace = client.namespace
         self._selection = selection
         self._tell = on_change
         self._on_back = on_back
         self._is_watched = False
+        self._is_refused = False
         self._knew_old_store = False
         self._shown: State = {}
         self._unshown: set[bytes] = set()
@@ -175,7 +180,7 @@ class _SteadyMirror(Mirror):
         return lost
 
     def _name(self, key: bytes) -> str:
-        return to_text(key[len(self._client.namespace) :])
+        return to_text(key[len(self._namespace) :])
 
     def _unit(self, key: bytes) -> str:
         """Return what a key is kept or dropped with: its service, or else the whole selection."""
@@ -187,22 +192,20 @@ class _SteadyMirror(Mirror):
         self._unshown.update(change.key for change in changes)
         self._tell(self._selection)
 
-    def _take(self, state: State, revision: int, *, first: bool = False) -> None:
+    def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision
         self.expects_another_store = False
         # A listing whose watch never began may have been one of the new store already.
         self._knew_old_store, self._is_watched = self._is_watched, False
-        super()._take(state, revision, first=first)
+        super().take_listing(state, revision, first=first)
         self._tell(self._selection)  # another store counts also where the listing is the same
 
     def on_started(self, revision: int) -> None:
-        self._is_watched = True
+        self._is_watched, self._is_refused = True, False
         super().on_started(revision)
 
     def on_interrupted(self) -> None:
-        if self._rechecking is not None:  # its listing could come from another store before the watch has told of that
-            self._rechecking.cancel()
-            self._rechecking = None
+        self.cancel_recheck()  # its listing could come from another store before the watch has told of that
         super().on_interrupted()
 
     def on_resumed(self) -> None:
@@ -213,20 +216,12 @@ class _SteadyMirror(Mirror):
         self._on_back()
         if isinstance(error, StoreReplacedError):  # without the random pause: a machine has few such views
             self.expects_another_store = True
-            self._relisting = asyncio.get_running_loop().create_task(self._relist())
+            self.relist()
         else:
             super().on_failed(error)
 
     def _refused(self, error: ClientError) -> None:
-        logger.error("cannot follow %r any more: %s; what is known stays in use", self._selection.key, error)
-        self._relisting = asyncio.get_running_loop().create_task(self._ask_again())
-
-    async def _ask_again(self) -> None:
-        backoff = Backoff()
-        while True:
-            await backoff.pause()
-            try:
-                await self.resync()
-                return
-            except ClientError as error:
-                logger.info("mirror of %r: %s", self._key, error)
+        if not self._is_refused:
+            logger.error("cannot follow %r any more: %s; what is known stays in use", self._selection.key, error)
+        self._is_refused = True
+        self.relist(REFUSED_SECONDS)

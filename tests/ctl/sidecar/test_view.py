@@ -14,7 +14,8 @@ from recipes.ctl.sidecar import view as module
 from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.ctl.sidecar import outage
-from tests.ctl.sidecar.daemons import SECONDS, until
+from tests.ctl.sidecar.daemons import SECONDS
+from tests.support.waiting import eventually
 
 SERVICES = Selection("services/", True)
 
@@ -81,7 +82,7 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
         if is_listed_early:  # then the second listing shares a record with the first, as that of a backup would
             await mirror.resync()
         is_listed.set()
-        await asyncio.to_thread(until, lambda: mirror.relists)
+        await eventually(lambda: mirror.relists)
         assert await told.get() == {"services/web/1": None, "services/web/2": b"new"}
         await wiped.put("services/mail/2", "new")
         assert await told.get() == {"services/mail/1": None, "services/mail/2": b"new"}
@@ -97,6 +98,7 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
 async def test_a_refusal_leaves_the_view_which_asks_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    monkeypatch.setattr(module, "REFUSED_SECONDS", 0.01)
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with (
@@ -112,11 +114,12 @@ async def test_a_refusal_leaves_the_view_which_asks_again(
         await kv.auth.grant_role("root", "root")
         await kv.auth.enable()
         proxy.drop()
-        await asyncio.to_thread(until, lambda: "cannot follow" in caplog.text)
+        await eventually(lambda: "cannot follow" in caplog.text)
         await root.put("services/db/1", "new")
         assert await view.read(SERVICES) == {"services/db/1": b"old"}
         await root.auth.disable()
         assert await told.get() == {"services/db/1": b"new"}
+        assert caplog.text.count("cannot follow") == 1
         await view.close()
 
 
