@@ -12,6 +12,7 @@ import json
 import resource
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 import uvloop
 
@@ -27,7 +28,7 @@ from kvserver.proto.rpc_pb2 import (
 )
 from tests.bench import paced
 from tests.bench.figures import percentile
-from tests.bench.lean import DATA, LeanConnection, LeanError, frame, message, until
+from tests.bench.lean import DATA, IDLE_SECONDS_MAX, LeanConnection, LeanError, frame, message, until
 from tests.bench.memory import resident_bytes
 
 WINDOW_LOW_BYTES = 16_384
@@ -253,10 +254,11 @@ async def keepalive(endpoint: str, *, connections: int, streams: int, seconds: f
         for lease_id in ids:
             connection.renew(lease_id)
         connection.flush()
-    try:
-        await asyncio.wait_for(until(asyncio.get_running_loop().create_future(), opened), seconds)
-    except TimeoutError:
-        pass
+    while sum(connection.answers for connection in opened) < connections * streams:  # once, unless the server stalls
+        if time.perf_counter() - began > IDLE_SECONDS_MAX:
+            raise TimeoutError(f"the server has not renewed each lease in {IDLE_SECONDS_MAX} s")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(until(asyncio.get_running_loop().create_future(), opened), seconds)
     took = time.perf_counter() - began
     used = cpu_seconds() - busy
     for connection in opened:

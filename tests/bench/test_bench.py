@@ -186,9 +186,10 @@ def test_the_generators_run_against_a_node() -> None:
         with load.Companion(load.generator_command(node.endpoint, "probe")) as probe:
             begin = time.monotonic()
             done = load.generator(load.generator_command(node.endpoint, "watch", watchers=200, seconds=0.2))
-            latencies = probe.finish(begin, time.monotonic())
+            end = time.monotonic()
+            latencies = probe.finish(begin, end)
         assert done["events"] >= 1
-        assert done["rate"] * 0.2 >= 200
+        assert done["rate"] * 0.2 <= 200 * done["events"] <= done["rate"] * (end - begin)
         for kind in ("read", "write"):
             assert latencies[f"{kind}_count"] >= 100
             assert 0 < latencies[f"{kind}_p50"] <= latencies[f"{kind}_p99"] <= latencies[f"{kind}_max"]

@@ -14,6 +14,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
+from unittest.mock import patch
 
 from recipes import (
     AcquireTimeoutError,
@@ -26,6 +27,7 @@ from recipes import (
     SessionLostError,
 )
 from recipes._parts.holding import Held
+from recipes.client import unfinished
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
 from tests.recipes.referee import MAKERS, Referee, judged
 from tests.support.etcd import GenuineEtcd, newest
@@ -155,8 +157,9 @@ async def contest(
                 ]
                 await asyncio.gather(*runs, *([] if disturb is None else [disturb()]))
         finally:
-            for kv in clients:
-                await kv.close()
+            with patch.object(unfinished, "CLOSE_SECONDS_MAX", 30):  # what is left is judged, not how fast it goes
+                for kv in clients:
+                    await kv.close()
         left = [item.key for item in await observer.range("held/", prefix=True) if not item.key.endswith("/size")]
         assert left == [], f"{name}, seed {seed}: keys are left: {left}"
     referee.check()

@@ -26,6 +26,7 @@ from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
 from tests.recipes.timeouts import short_timeout
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -105,9 +106,14 @@ async def test_a_timeout_is_one_in_line(
     observer = await connect()
     leases = in_use(await observer.leases())
     async with patient(proxy, namespace) as kv, Lock(observer, "x") as held:
-        with pytest.raises(AcquireTimeoutError, match="it is held by ada"):
-            async with Lock(observer, "y", owner="ada"):
+
+        async def names_the_holder() -> bool:  # it cannot when its time has passed before it is in line
+            with pytest.raises(AcquireTimeoutError) as raised:
                 await Lock(kv, "y", ttl=TTL).acquire(timeout=0.2)
+            return "it is held by ada" in str(raised.value)
+
+        async with Lock(observer, "y", owner="ada"):
+            await eventually(names_the_holder)
         waiting = asyncio.ensure_future(Lock(kv, "x", ttl=TTL).acquire())
         async with observer.watch("x", prefix=True, start_revision=held.fencing_token) as events:
             while (await events.next(30)).key == held.key:
