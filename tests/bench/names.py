@@ -19,7 +19,7 @@ from pathlib import Path
 from recipes.formats import Native, SkyDns
 from recipes.instance import Instance
 from recipes.sync import Client, Put
-from tests.ctl.sidecar.daemons import Daemons, addresses, until
+from tests.ctl.sidecar.daemons import Daemons, addresses
 from tests.support.processes import NodeProcess, free_port
 
 SERVICES = [f"s{number}" for number in range(100)]
@@ -71,12 +71,12 @@ def main() -> None:
         start = partial(daemons.start, "taskset", "-c", min(os.sched_getaffinity(0)))
         port = free_port()
         servers = {"kvctl dns": (start("kvctl", "dns", f"--listen=127.0.0.1:{port}").pid, port)}
-        until(lambda: "Answering" in daemons.log())
+        daemons.logged("Answering")
         if shutil.which("coredns"):
             port = free_port()
             (daemons.folder / "Corefile").write_text(COREFILE.format(port=port, url=node.client_url))
             pid = start("coredns").pid
-            servers[until(lambda: re.findall(r"CoreDNS-\S+", daemons.log()))[0]] = (pid, port)
+            servers[daemons.logged(r"CoreDNS-\S+")] = (pid, port)
         else:
             print("CoreDNS is left out: put coredns on the path; conda-forge has it.", file=sys.stderr)
         assert all(len(addresses(port, "s0.service.kv")) == 3 for _, port in servers.values())

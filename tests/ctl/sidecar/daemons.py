@@ -6,21 +6,18 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import dns.message
 import dns.query
 import pytest
 
 from tests.docs.pages import ROOT
-
-T = TypeVar("T")
+from tests.support.waiting import until
 
 SECONDS = 60
 TEMPLATES = ROOT / "examples/templates"
@@ -33,18 +30,10 @@ def needs(*programs: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
 
 
-def until(look: Callable[[], T]) -> T:
-    """Return the first true result of a function; a file or a server that is not there yet counts as none."""
-    deadline = time.monotonic() + SECONDS
-    while True:
-        try:
-            if found := look():
-                return found
-        except OSError:
-            if time.monotonic() > deadline:
-                raise
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+def listens(port: int) -> bool:
+    """Return whether a program takes connections at a port of this machine."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def addresses(port: int, name: str) -> list[str]:
@@ -68,6 +57,11 @@ class Daemons(ExitStack):
         """Return what all have printed."""
         return self._log.read_text()
 
+    def logged(self, pattern: str) -> str:
+        """Wait until the log has a pattern; return its first match, or the group in that."""
+        until(lambda: re.search(pattern, self.log()), f"nobody said {pattern}")
+        return re.findall(pattern, self.log())[0]
+
     def start(self, *command: object, **environ: str) -> subprocess.Popen[bytes]:
         """Start a program in a process group of its own."""
         with self._log.open("ab") as log:
@@ -86,7 +80,7 @@ class Daemons(ExitStack):
     def name_server(self, *flags: str) -> int:
         """Start ``kvctl dns``; return its port when it answers."""
         self.start("kvctl", "dns", "--listen=127.0.0.1:0", *flags)
-        return int(until(lambda: re.findall(r"Answering for .*:(\d+)\n", self.log()))[0])
+        return int(self.logged(r"Answering for .*:(\d+)\n"))
 
     def _show_log(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None:

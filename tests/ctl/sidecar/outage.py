@@ -13,8 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from recipes.sync import Client, Registry
-from tests.ctl.sidecar.daemons import SECONDS, Daemons, addresses, until
+from tests.ctl.sidecar.daemons import SECONDS, Daemons, addresses
 from tests.support.processes import NodeProcess
+from tests.support.waiting import until
 
 TEMPLATE = """{{ key("name", "lost") }}{% for name in ("web", "db", "news") %} {{ service(name)[0].host }}{% endfor %}
 """
@@ -44,8 +45,9 @@ def run(folder: Path, away_seconds: float) -> dict[str, float]:
         daemons.enter_context(Registry(kv).register("web", "10.0.0.1:80", ttl=10 if away_seconds else 600))
         publish("10.0.1.1")
         daemons.start("kvctl", "template", "in.j2:out")
+        until((folder / "out").exists)
         port = daemons.name_server()
-        assert daemons.start("kvctl", "snapshot", "save", "backup.db").wait() == 0
+        assert daemons.start("kvctl", "snapshot", "save", "backup.db", f"--dial-timeout={SECONDS}s").wait() == 0
         seconds_until("10.0.1.1")
         done, seconds = threading.Event(), {}
         looking = daemons.enter_context(ThreadPoolExecutor(1)).submit(keep_looking)

@@ -18,8 +18,9 @@ import pytest
 from recipes.sync import Client, Put
 from recipes.testing import EmbeddedNode
 from tests.ctl.sidecar import traffic
-from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, needs, until
+from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, listens, needs
 from tests.support.processes import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -69,14 +70,17 @@ def test_haproxy(site: tuple[Client, Daemons], template: str) -> None:
             self.send_response(200 if self.path in ("/", role) else 503, str(self.server.server_port))
             self.end_headers()
 
-    def reached(port: int) -> set[int]:
-        found = set()
-        for _ in range(4):
+    def member_at(port: int) -> int:
+        try:
             with closing(http.client.HTTPConnection("127.0.0.1", port, SECONDS)) as connection:
                 connection.request("GET", "/")
                 with connection.getresponse() as response:
-                    found.add(int(response.reason) if response.status == 200 else 0)
-        return found
+                    return int(response.reason) if response.status == 200 else 0
+        except OSError:  # haproxy starts, or has no member that is up
+            return 0
+
+    def reached(port: int) -> set[int]:
+        return {member_at(port) for _ in range(4)}
 
     first, second = (daemons.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Member)) for _ in range(2))
     for server in (first, second):
@@ -105,7 +109,8 @@ def test_pgbouncer(site: tuple[Client, Daemons], template: str) -> None:
 
     def check_login_reaches(database: socket.socket, name: bytes) -> None:
         startup = b"\0\3\0\0user\0app\0database\0" + name + b"\0\0"
-        client = daemons.enter_context(until(lambda: socket.create_connection(("127.0.0.1", port))))
+        until(lambda: listens(port))
+        client = daemons.enter_context(socket.create_connection(("127.0.0.1", port)))
         client.sendall((len(startup) + 4).to_bytes(4) + startup)
         database.settimeout(SECONDS)
         assert daemons.enter_context(database.accept()[0]).recv(100)

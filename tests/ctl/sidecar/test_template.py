@@ -18,9 +18,10 @@ from recipes.ctl.cli import main
 from recipes.ctl.sidecar.template.keeper import Debouncer
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
-from tests.ctl.sidecar.daemons import SECONDS, Daemons, until
+from tests.ctl.sidecar.daemons import SECONDS, Daemons
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import refusing_port
+from tests.support.waiting import until
 
 Once = Callable[..., str]
 SOURCE, FILE = Path("in.j2"), Path("out")

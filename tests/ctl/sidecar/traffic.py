@@ -14,11 +14,13 @@ import tempfile
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, until
+from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, listens
 from tests.support.processes import NodeProcess, free_port
+from tests.support.waiting import until
 
 CLIENTS = 50
 NGINX = """daemon off; pid pid; error_log errors; events {}
@@ -66,7 +68,8 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
             address = f"127.0.0.1:{own}"
             command = ["kvctl", "run", "web", f"--address={address}", f"--check=http://{address}/"]
             kvctl = daemons.start(*command, *(flags if hurry else ()), "--", "php", "-q", "-S", address)
-            return Php(kvctl, int(until(lambda: get(own)[1])), address)
+            until(lambda: listens(own))
+            return Php(kvctl, int(get(own)[1]), address)
 
         def call() -> Counter[bool]:
             outcomes: Counter[bool] = Counter()
@@ -74,6 +77,11 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
                 status, body = get(port)
                 outcomes[status == 200 and body.isdigit()] += 1
             return outcomes
+
+        def serves() -> bool:
+            with suppress(OSError):  # before the first file, or during a reload
+                return get(port)[0] == 200
+            return False
 
         def workers() -> set[str]:
             return set(Path(f"/proc/{master.pid}/task/{master.pid}/children").read_text().split())
@@ -86,7 +94,7 @@ def run(folder: Path, *, hurry: bool) -> dict[str, int]:
         flags = [f"--check={nginx} -t", f"--reload={nginx} -s reload", *(["--wait=50ms"] if hurry else [])]
         daemons.start("kvctl", "template", f"{TEMPLATES}/nginx.conf.j2:web.conf", *flags, LISTEN=f"127.0.0.1:{port}")
         stopped, killed, hung = start("--drain=1h"), start(), start("--check-interval=500ms")
-        until(lambda: get(port)[0] == 200 and len(workers()) == 1)
+        until(lambda: serves() and len(workers()) == 1)
         pool = daemons.enter_context(ThreadPoolExecutor(CLIENTS))
         daemons.callback(done.set)
         clients = [pool.submit(call) for _ in range(CLIENTS)]

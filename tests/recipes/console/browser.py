@@ -59,6 +59,16 @@ class Browser:
         self.resize(width)
         self.driver.get(url)
 
+    def reset(self) -> None:
+        """Leave one empty tab, and no complaint."""
+        first, *others = self.driver.window_handles
+        for handle in others:
+            self.driver.switch_to.window(handle)
+            self.driver.close()
+        self.driver.switch_to.window(first)
+        self.driver.get("about:blank")
+        self.complaints()
+
     def resize(self, width: int) -> None:
         """Give the window another width."""
         size = {"width": width, "height": 844, "deviceScaleFactor": 1, "mobile": width < 600}

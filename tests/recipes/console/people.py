@@ -11,6 +11,8 @@ from urllib.parse import urlencode, urljoin
 from tornado.httpclient import AsyncHTTPClient, HTTPResponse
 from tornado.httputil import HTTPHeaders
 
+from tests.support.waiting import SECONDS_MAX
+
 
 @dataclass(frozen=True, slots=True)
 class Form:
@@ -110,6 +112,7 @@ class Person:
             headers={"Cookie": cookie, **headers},
             follow_redirects=False,
             raise_error=False,
+            request_timeout=SECONDS_MAX,
         )
         for line in answer.headers.get_list("Set-Cookie"):
             for name, morsel in SimpleCookie(line).items():

@@ -6,7 +6,6 @@ import http.client
 import json
 import subprocess
 import sys
-import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,21 +15,15 @@ from recipes.sync import Client
 from recipes.testing import EmbeddedNode
 from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.processes
-
-SECONDS_MAX = 60
 
 
 def wait_for(node: ServerProcess, words: str) -> str:
     """Return the line of the node's log that says this."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while time.monotonic() < deadline:
-        for line in node.log_path.read_text().splitlines():
-            if words in line:
-                return line
-        time.sleep(0.05)
-    raise AssertionError(node.log_tail())
+    until(lambda: words in node.log_path.read_text().rpartition("\n")[0], node.log_tail)
+    return next(line for line in node.log_path.read_text().splitlines() if words in line)
 
 
 def address_of(node: ServerProcess) -> str:
@@ -51,19 +44,18 @@ def get(address: str, path: str) -> tuple[int, str]:
 
 def is_there(address: str) -> bool:
     try:
-        return get(address, "/keys")[0] == 200
-    except OSError:
+        get(address, "/static/console.css")  # needs no node
+    except (OSError, http.client.HTTPException):
         return False
+    return True
 
 
 def test_the_console_comes_and_goes_with_the_node() -> None:
     with NodeProcess(args=["--console", "--console-listen=127.0.0.1:0"]) as node:
         address = address_of(node)
-        assert is_there(address)
+        assert get(address, "/keys")[0] == 200
         node.kill()
-        deadline = time.monotonic() + SECONDS_MAX
-        while is_there(address):
-            assert time.monotonic() < deadline, "it outlives its node"
+        until(lambda: not is_there(address), "it outlives its node")
 
 
 def test_beside_a_node_with_tls_people_sign_in(tmp_path: Path) -> None:
@@ -75,8 +67,8 @@ def test_beside_a_node_with_tls_people_sign_in(tmp_path: Path) -> None:
     with node:
         address = address_of(node)
         assert get(address, "/keys")[0] == 200
-        assert "kvserver 0." in get(address, "/")[1]
-        with Client(node.client_url, tls=ca.context(ca.client("ops"))) as kv:
+        until(lambda: "kvserver 0." in get(address, "/")[1])
+        with Client(node.client_url, tls=ca.context(ca.client("ops")), timeout=SECONDS_MAX) as kv:
             kv.put("greeting", "hello")
             assert "greeting" in get(address, "/keys")[1]
             kv.auth.add_user("root", "secret")

@@ -26,9 +26,16 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
+def _shared_browser() -> Iterator[Browser]:
     with browsers.start() as started:
         yield started
+
+
+@pytest.fixture
+def browser(_shared_browser: Browser) -> Browser:
+    """The browser, without what an earlier test or try left in it."""
+    _shared_browser.reset()
+    return _shared_browser
 
 
 Console = Callable[[str], str]
@@ -41,7 +48,7 @@ def console() -> Iterator[Console]:
 
         @cache
         def start(endpoint: str) -> str:
-            flags = ["--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false"]
+            flags = ["--endpoints", endpoint, "--listen", "127.0.0.1:0", "--open=false", "--command-timeout=30s"]
             command = [sys.executable, "-m", "recipes.ctl", "console", *flags]
             process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
             stack.callback(process.terminate)
@@ -258,24 +265,17 @@ def test_below_a_path_of_nginx(browser: Browser, console: Console, node: Embedde
         browser.click("Write")
         browser.see("is written", "and back")
         assert browser.complaints() == []
-        browser.open("about:blank")  # so that no stream breaks with nginx
 
 
 def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: EmbeddedNode, namespace: str) -> None:
     """Browsers allow six connections to a server: with a stream for each tab the seventh would wait for ever."""
     url = console(node.endpoint)
-    first = browser.driver.current_window_handle
     with Client(node.endpoint, timeout=30) as kv:
         for number in range(7):
             browser.driver.switch_to.new_window("tab")
             browser.open(f"{url}/keys?key={namespace}k")
             with browser.comes(f"value {number}"):
                 kv.put(f"{namespace}k", f"value {number}")
-        for handle in browser.driver.window_handles:
-            if handle != first:
-                browser.driver.switch_to.window(handle)
-                browser.driver.close()
-        browser.driver.switch_to.window(first)
 
 
 def test_the_keyboard_goes_on_where_it_was(browser: Browser, url: str, store: Client, namespace: str) -> None:

@@ -21,9 +21,9 @@ from tests.support.processes import NodeProcess, ServerProcess, free_port
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 
-@pytest.fixture(scope="module", params=["etcd", "kvserver"])
+@pytest.fixture(params=["etcd", "kvserver"])
 def server(request: pytest.FixtureRequest) -> Iterator[ServerProcess]:
-    """A server of its own: what is done here would disturb other tests."""
+    """A server for one test: a member or a user that it leaves would disturb the next, and its own second try."""
     own = GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) if request.param == "etcd" else NodeProcess()
     with own as process:
         yield process
@@ -114,8 +114,6 @@ async def test_users_and_roles_are_made_before_they_count(root: Person) -> None:
     assert "app read everything that begins with app/" in root.text
     await root.send(root.form("/users"), do="enable")
     await root.send(root.form("/users"), sure="users")
-    if "cannot enable authentication yet" in root.text:
-        pytest.skip("this kvserver cannot enable authentication yet")
     assert root.status == 401
     await root.send(root.form("/sign-in"), user="root", password="r")
     await root.get("/users")

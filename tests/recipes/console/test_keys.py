@@ -31,8 +31,7 @@ def top(namespace: str) -> str:
     return namespace
 
 
-async def test_the_first_page_says_how_the_cluster_is(ann: Person, top: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.console.concerns.SLOW_SECONDS", 60)
+async def test_the_first_page_says_how_the_cluster_is(ann: Person, top: str) -> None:
     assert "All is well" in await ann.get(f"/?in={top}")
     assert "1 member," in ann.text
     assert "leader" in ann.text

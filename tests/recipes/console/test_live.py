@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str, namespace: str) -> None:
-    await kv.put("k", "old")
+    await kv.put("k", "apricot")
     readings = 0
 
     async def show(visit: Visit) -> Page:
@@ -28,7 +28,7 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
         readings += 1
         page = await keys.show(visit)
         if readings == 1:
-            await kv.put("k", "new")
+            await kv.put("k", "quince")
         return Page(page.template, page.title, page.values, page.follows, every=3600)
 
     visitors = Visitors(Connection((endpoint,), timeout=30), Options(port=0))
@@ -36,8 +36,8 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
         visit = Visit("/keys", Query(f"key={namespace}k"), visitors.anybody, visitors.anybody.monitor)
         async with asyncio.timeout(60), aclosing(follow(show, visit, "")) as changes:
             first = await anext(changes)
-            assert "old" in str(first)
-            assert "new" in str(await anext(changes))
+            assert "apricot" in str(first)
+            assert "quince" in str(await anext(changes))
     finally:
         await visitors.close()
 

@@ -159,7 +159,7 @@ async def test_an_instance_that_is_too_old_is_told(
     program = (
         "import asyncio, sys; from recipes import Client, Registry\n"
         "async def main():\n"
-        f"    async with Client({endpoint!r}, namespace={namespace!r}) as kv:\n"
+        f"    async with Client({endpoint!r}, namespace={namespace!r}, timeout=30) as kv:\n"
         "        async with Registry(kv).register('web', '10.0.0.5:80', instance_id='a', ttl=30):\n"
         "            print('there', flush=True); await asyncio.to_thread(sys.stdin.read)\n"
         "asyncio.run(main())"
@@ -189,7 +189,7 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
         Semaphore(kv, "api", 2, ttl=600, owner="two"),
         RWLock(kv, "db", ttl=600, owner="reader").read_lock(),
         RWLock(kv, "db", ttl=600, owner="reader too").read_lock(),
-        Once(kv, "setup"),
+        Once(kv, "setup", ttl=600),
     ):
         wanted = [
             Lock(other, "jobs/nightly", ttl=600, owner="bob"),
@@ -220,10 +220,9 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
         async with asyncio.timeout(SECONDS):
             await waiting[0]
             await held.lost.wait()
-        for one in waiting[1:]:
-            one.cancel()
-        await asyncio.wait(waiting)
-        await wanted[0].release()
+    await asyncio.gather(*waiting)  # not cancelled: etcd 3.5.1 dies of that during a txn of reads
+    for one in wanted:
+        await one.release()
 
 
 async def test_queues(kv: Client, ann: Person, look: Open) -> None:
@@ -263,7 +262,7 @@ async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> 
     orders = Topic(kv, "orders")
     for number in range(3):
         await orders.publish(f"order {number}")
-    async with orders.consume("billing", shards=1) as deliveries:
+    async with orders.consume("billing", shards=1, ttl=600) as deliveries:
         await (await deliveries.next(timeout=SECONDS)).done()
         assert "orders 3 " in await look("/topics")
         page = await look("/topics", topic="orders")
@@ -271,15 +270,15 @@ async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> 
         assert "order 2" in page
     work = Work(kv, "thumbnails")
     await work.submit("cat.png")
-    async with work.worker("ada", data="4 cores") as ada:
+    async with work.worker("ada", data="4 cores", ttl=600) as ada:
         await (await ada.next(timeout=SECONDS)).report(0.5, "resizing")
         assert "1 worker in 1 pool" in await look("/work")
         assert "50% 50% resizing" in await look("/work", pool="thumbnails")
-    async with Cron(kv, "report", 3600, late=3600, retry=True) as cron:
+    async with Cron(kv, "report", 3600, late=3600, retry=True, ttl=600) as cron:
         await cron.next(timeout=SECONDS)
         assert "report" in await look("/timetables")
         assert "running" in await look("/timetables", job="report")
-    async with Partitioner(kv, "shards", 4, owner="node", settle=0) as partitioner:
+    async with Partitioner(kv, "shards", 4, owner="node", settle=0, ttl=600) as partitioner:
         mine = [await partitioner.next(timeout=SECONDS) for _ in range(4)]
         assert "all in work" in await look("/partitions")
         assert "0, 1, 2, 3" in await look("/partitions", group="shards")

@@ -9,8 +9,7 @@ from urllib.parse import urlencode
 import pytest
 import pytest_asyncio
 
-from kvserver.errors import Code
-from recipes import Client, ClientError, Lock, Queue, Registry
+from recipes import Client, Lock, Queue, Registry
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
@@ -35,23 +34,22 @@ def guarded(request: pytest.FixtureRequest) -> Iterator[ServerProcess]:
             for user, role in (("root", "root"), ("ann", "writers"), ("bob", "readers")):
                 await kv.auth.add_user(user, f"{user}'s")
                 await kv.auth.grant_role(user, role)
-            await kv.put("app/greeting", "hello")
             await kv.put("secret", "nobody's business")
             await kv.auth.enable()
 
     own = GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) if request.param == "etcd" else NodeProcess()
     with own as process:
-        try:
-            asyncio.run(add_users(process.endpoint))
-        except ClientError as error:
-            if error.code != Code.UNIMPLEMENTED:
-                raise
-            pytest.skip(error.message)
+        asyncio.run(add_users(process.endpoint))
         yield process
 
 
 @pytest_asyncio.fixture
 async def url(guarded: ServerProcess) -> AsyncIterator[str]:
+    """A console for that cluster, which runs and has its first greeting whatever an earlier test did."""
+    if guarded.returncode is not None:
+        await asyncio.to_thread(guarded.start)
+    async with Client(guarded.endpoint, user="ann", password="ann's", timeout=30) as kv:
+        await kv.put("app/greeting", "hello")
     async with Console(Connection((guarded.endpoint,), timeout=30), Options("0.0.0.0", 0)) as console:
         yield console.url
 
@@ -116,7 +114,7 @@ async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProc
     await ann.send(ann.form("/keys/edit"))
     assert "+ typed <b>before</b>" in ann.text
     await ann.send(ann.form("/keys/edit"), step="write")
-    async with Client(guarded.endpoint, user="ann", password="ann's") as kv:
+    async with Client(guarded.endpoint, user="ann", password="ann's", timeout=30) as kv:
         assert (await kv.get("app/greeting")).text == "typed <b>before</b>"  # type: ignore[union-attr]
 
 
@@ -153,23 +151,22 @@ async def test_signing_in_below_a_path_stays_there(url: str) -> None:
     assert {"Path=/console/", "Secure"} <= set(answer.headers["Set-Cookie"].split("; "))
 
 
-async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess) -> None:
+async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess, namespace: str) -> None:
+    name = namespace.rstrip("/")  # of the user and the role; a second try has another
     async with Client(guarded.endpoint, user="root", password="root's", timeout=30) as root:
-        await root.auth.add_role("shops")
-        await root.auth.add_user("cat", "cat's")
-        await root.auth.grant_role("cat", "shops")
-        for namespace in ("x/", "y/", "z/"):
-            await Queue(root.namespaced(namespace), "mail").put("to ada")
+        await root.auth.add_role(name)
+        await root.auth.add_user(name, "cat's")
+        await root.auth.grant_role(name, name)
+        for prefix in ("x/", "y/", "z/"):
+            await Queue(root.namespaced(prefix), "mail").put("to ada")
         for prefix in ("x/", "x/queues/", "y/"):
-            await root.auth.grant_permission("shops", "read", prefix, prefix=True)
-        async with Client(guarded.endpoint, user="cat", password="cat's", timeout=30) as cat:
-            survey = SurveyOnDemand(cat, "cat")
+            await root.auth.grant_permission(name, "read", prefix, prefix=True)
+        async with Client(guarded.endpoint, user=name, password="cat's", timeout=30) as cat:
+            survey = SurveyOnDemand(cat, name)
             try:
                 assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1, "y/": 1}
-                await root.auth.revoke_permission("shops", "y/", prefix=True)
+                await root.auth.revoke_permission(name, "y/", prefix=True)
                 assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1}
             finally:
                 await survey.close()
-                await root.auth.delete_user("cat")
-                await root.auth.delete_role("shops")
                 await root.delete("x", range_end="{")

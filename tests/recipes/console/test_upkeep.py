@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from recipes.console.monitor import Monitor, Reading
 from recipes.console.upkeep import BackupState, Upkeep
 from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
 
 DAYS_2 = 2 * 86_400
 
@@ -42,7 +42,6 @@ def test_backups(states: list[BackupState | None], said: str) -> None:
 @pytest.mark.processes
 async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes.console.monitor.UPKEEP_SECONDS", 0)
-    monkeypatch.setattr("recipes.console.monitor.ANSWER_SECONDS_MAX", 60)
     authority = TestAuthority(tmp_path)
     node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])
     node.context = authority.context()
@@ -51,6 +50,10 @@ async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytes
 
     async def upkeep() -> Upkeep:
         return (await monitor.with_upkeep())[0].upkeep
+
+    async def tells_of_backups() -> bool:
+        backups = (await upkeep()).backups
+        return bool(backups and backups.age_seconds and backups.was_fetched)
 
     with node:
         try:
@@ -61,10 +64,10 @@ async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytes
             assert (before.backups.is_scheduled, before.backups.was_fetched) == (True, False)
             authority.server(days=90)
             assert not (await upkeep()).certificates
-            async with connection.client() as kv, asyncio.timeout(60):
+            async with connection.client() as kv:
                 assert [part async for part in read_snapshot(kv.rpc)]
-                while not ((backups := (await upkeep()).backups) and backups.age_seconds and backups.was_fetched):
-                    pass
+            await eventually(tells_of_backups)
+            backups = (await upkeep()).backups
             assert backups.age_seconds < DAYS_2
             assert not backups.has_failed
         finally:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from urllib.request import urlopen
 
@@ -16,6 +15,7 @@ from recipes.ctl.cli import main
 from recipes.sync import Client, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
+from tests.support.waiting import until
 
 
 def kvctl(endpoint: str, *arguments: str, code: int = 0, **environ: str) -> tuple[str, str]:
@@ -85,9 +85,7 @@ def test_scrapes_read_no_keys(shop: str) -> None:
         try:
             assert process.stdout is not None
             url = process.stdout.readline().split()[4]
-            deadline = time.monotonic() + 60
-            while "\nrecipes_up 1" not in fetch(url):
-                assert time.monotonic() < deadline
+            until(lambda: "\nrecipes_up 1" in fetch(url))
             before = reads()
             assert all(ITEMS in fetch(url) for _ in range(50))
             assert reads() - before < 25  # each client reads a key once, to know its store again

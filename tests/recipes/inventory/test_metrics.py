@@ -18,6 +18,7 @@ from recipes.inventory.metrics import RecipeCollector
 from recipes.inventory.survey import Survey
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -40,10 +41,11 @@ class Exported:
         ]
 
     async def reach(self, metric: str, *values: float, **labels: str) -> None:
-        deadline = time.monotonic() + SECONDS
-        while self.values(metric, **labels) != list(values):
-            assert time.monotonic() < deadline, generate_latest(self.registry).decode()
-            await asyncio.sleep(0.01)
+        try:
+            await eventually(lambda: self.values(metric, **labels) == list(values))
+        except AssertionError as error:
+            error.add_note(generate_latest(self.registry).decode())
+            raise
 
     def concerns(self) -> list[str]:
         return [one.what for one in application_concerns(self.survey, "", time.time())]
@@ -145,13 +147,14 @@ async def test_what_was_there_before_is_listed(kv: Client, endpoint: str, namesp
 
 
 async def test_on_kvserver_items_are_older_than_the_survey(node: EmbeddedNode, namespace: str) -> None:
-    async with node.client(namespace=namespace) as kv, asyncio.timeout(SECONDS):
+    async def is_older() -> bool:
+        began = time.time()
+        async with exporting(node.endpoint, namespace) as exported:
+            return exported.values("queue_oldest_waiting_seconds")[0] - HOUR > time.time() - began + 0.1
+
+    async with Client(node.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         await Queue(kv, "mail").put("to ada")
-        while True:
-            began = time.time()
-            async with exporting(node.endpoint, namespace) as exported:
-                if exported.values("queue_oldest_waiting_seconds")[0] - HOUR > time.time() - began + 0.1:
-                    break
+    await eventually(is_older)
 
 
 async def test_timetables(kv: Client, exported: Exported, namespace: str) -> None:
