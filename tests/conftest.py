@@ -9,6 +9,7 @@ is never run again: once is too often. So is a process that dies by a fault (``t
 
 from __future__ import annotations
 
+import gc
 import shutil
 import signal
 
@@ -24,7 +25,7 @@ settings.register_profile("explore", derandomize=False, deadline=None, suppress_
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
-pytest_plugins = ["tests.support.crashes"]
+pytest_plugins = ["tests.support.crashes", "tests.support.second_tries"]
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
@@ -49,6 +50,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.processes)
         if item.get_closest_marker("processes") is not None:
             item.add_marker(pytest.mark.flaky(reruns=1, rerun_except=VIOLATIONS))
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collector from walking thousands of tests again and again: embedded nodes stand still meanwhile."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
