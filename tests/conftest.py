@@ -14,7 +14,7 @@ import shutil
 import signal
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 from tests.support.etcd import OLD, newest
 
@@ -54,6 +54,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Keep the collector from walking thousands of tests again and again: embedded nodes stand still meanwhile."""
+
+    @given(strategies.none())
+    def first_property(_: None) -> None:
+        """Hypothesis's first run asks the collector who refers to its generator; frozen objects would not be named."""
+
+    first_property()
     gc.collect()
     gc.freeze()
 
