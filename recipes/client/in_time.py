@@ -10,7 +10,7 @@ wait until the servers are back. So what a call of the recipes does runs in a ta
   (:mod:`recipes.client.unfinished`); what even that cannot undo ends with the ttl of its lease.
 
 The public method of a recipe is ``return await opening(client, self._open())`` or ``await closing(client,
-self._close())``. TimeLimit ``_open`` and ``_close`` there is no hurry: steps that write run through
+self._close())``. Within ``_open`` and ``_close`` there is no hurry: steps that write run through
 :func:`~recipes.client.safe_writes.shielded`, and ``except`` and ``finally`` undo what was done, however long that
 takes. Both may be used within each other: each call undoes its own part.
 """
