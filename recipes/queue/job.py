@@ -114,7 +114,7 @@ class QueueItem:
 
 
 class Claim:
-    """The key that says who works on an item: the :class:`~recipes._parts.holding.ItemPosition` of a job."""
+    """The key that says who works on an item: the :class:`~recipes._parts.holding.HeldKey` of a job."""
 
     def __init__(self, client: Client, key: str, token: int) -> None:
         self._client = client
