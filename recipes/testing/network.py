@@ -15,7 +15,8 @@ import re
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from os import PathLike
@@ -43,6 +44,21 @@ class Path:
         self.is_open.set()
 
 
+@asynccontextmanager
+async def _connection(writer: asyncio.StreamWriter) -> AsyncIterator[None]:
+    """Close a connection after the body, and wait for that; cut it when cancelled: TLS waits for the other end."""
+    try:
+        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):  # a member went away
+            yield
+        if not writer.is_closing():
+            writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()
+    except BaseException:
+        writer.transport.abort()
+        raise
+
+
 class Network:
     """The paths between some members; a context manager that runs its loop in a thread."""
 
@@ -53,7 +69,7 @@ class Network:
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._paths: dict[tuple[int, int], Path] = {}
         self._servers: list[asyncio.Server] = []
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()  # the loop refers to them only weakly
         self._doors: dict[int, socket.socket] = {}
         self.bytes_carried = 0
 
@@ -77,9 +93,11 @@ class Network:
             server.close()
         for door in self._doors.values():
             door.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:  # handshakes too
+            await asyncio.sleep(0)  # a task that has not begun would not close its socket
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     # -- what tests do --------------------------------------------------------------------------------------------
 
@@ -109,20 +127,17 @@ class Network:
         """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = asyncio.current_task()
-            assert task is not None
-            self._tasks.add(task)
-            try:
+            async with _connection(writer):
                 await self._carry(member_id, behind_port, reader, writer)
-            except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-                pass  # a member went away
-            finally:
-                self._tasks.discard(task)
-                writer.close()
+
+        def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            task = self._loop.create_task(serve(reader, writer))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
         async def listen() -> None:
             door = self._doors.pop(port, None) or socket.create_server(("127.0.0.1", port))
-            self._servers.append(await asyncio.start_server(serve, sock=door, ssl=self._accepts))
+            self._servers.append(await asyncio.start_server(accepted, sock=door, ssl=self._accepts))
 
         self._do(listen())
 
@@ -174,18 +189,20 @@ class Network:
         path = self._path(int(caller[1], 16), to_id) if caller is not None else Path()
         await path.is_open.wait()
         behind_reader, behind_writer = await asyncio.open_connection("127.0.0.1", behind_port, ssl=self._connects)
-        behind_writer.write(head)
-        pumps = [
-            asyncio.create_task(self._pump(path, reader, behind_writer)),
-            asyncio.create_task(self._pump(path, behind_reader, writer)),
-        ]
-        try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for pump in pumps:
-                pump.cancel()
-            await asyncio.gather(*pumps, return_exceptions=True)
-            behind_writer.close()
+        async with _connection(behind_writer):
+            behind_writer.write(head)
+            pumps = [
+                asyncio.create_task(self._pump(path, reader, behind_writer)),
+                asyncio.create_task(self._pump(path, behind_reader, writer)),
+            ]
+            try:
+                await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for pump in pumps:
+                    pump.cancel()
+                await asyncio.gather(*pumps, return_exceptions=True)
+            if not writer.is_closing():
+                writer.close()  # now: the member behind may be paused, and take long to say goodbye
 
     async def _pump(self, path: Path, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Carry one direction of a connection; what is delayed is under way, not waited for."""

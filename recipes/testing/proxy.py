@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
 from types import TracebackType
 
 CHUNK_BYTES = 65536
@@ -25,6 +26,7 @@ class FaultProxy:
         self._target = (host, int(port))
         self._server: asyncio.Server | None = None
         self._pairs: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
+        self._arriving: set[asyncio.StreamWriter] = set()  # clients whose server has not accepted yet
         self._tasks: set[asyncio.Task[None]] = set()
         self._open = True
         self._upstream = asyncio.Event()
@@ -47,8 +49,8 @@ class FaultProxy:
 
     def drop(self) -> None:
         """Break all connections; new ones are accepted."""
-        for pair in list(self._pairs):
-            for writer in pair:
+        for writers in (self._arriving, *self._pairs):
+            for writer in writers:
                 writer.transport.abort()
 
     def redirect(self, target: str) -> None:
@@ -76,22 +78,31 @@ class FaultProxy:
         self._upstream.clear()
         self._downstream.clear()
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if not self._open:
             writer.transport.abort()
             return
         self.connections += 1
+        self._arriving.add(writer)
+        self._start(self._connect(reader, writer))
+
+    def _start(self, work: Coroutine[object, object, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             server_reader, server_writer = await asyncio.open_connection(*self._target)
         except OSError:
             writer.transport.abort()
             return
+        finally:
+            self._arriving.discard(writer)
         pair = (writer, server_writer)
         self._pairs.add(pair)
-        for source, sink, gate in ((reader, server_writer, self._upstream), (server_reader, writer, self._downstream)):
-            task = asyncio.get_running_loop().create_task(self._pump(source, sink, gate, pair))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+        self._start(self._pump(reader, server_writer, self._upstream, pair))
+        self._start(self._pump(server_reader, writer, self._downstream, pair))
 
     async def _pump(
         self,
@@ -121,7 +132,7 @@ class FaultProxy:
     ) -> None:
         if self._server is not None:
             self._server.close()
-        self.drop()
+        self.cut()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

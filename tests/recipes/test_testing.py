@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 
 from recipes import Client
 from recipes.errors import ClientError
 from recipes.testing import EmbeddedCluster, EmbeddedNode, FaultProxy
+from recipes.testing.network import Network
+from tests.support.certificates import TestAuthority
 
 pytest_plugins = ["pytester"]
 
@@ -80,6 +85,44 @@ async def test_a_network_that_loses_one_direction() -> None:
         proxy.restore()
         await write
         assert (await events.next(60)).text == "3"
+
+
+def test_the_network_ends_connections_whose_other_end_is_silent(tmp_path: Path) -> None:
+    authority = TestAuthority(tmp_path)
+    member = authority.server()
+    with ExitStack() as sockets:
+        with Network() as network:
+            network.speak_tls(member.cert, member.key, authority.file)
+            port = network.open_port()
+            network.add(1, port, behind_port=1)  # never reached: nobody sends a request
+            before_handshake, after_handshake = (
+                sockets.enter_context(socket.create_connection(("127.0.0.1", port), timeout=30)) for _ in range(2)
+            )
+            secured = authority.context(member).wrap_socket(after_handshake.dup(), server_hostname="127.0.0.1")
+            sockets.enter_context(secured)
+        for connection in (before_handshake, after_handshake):
+            connection.settimeout(30)
+            with suppress(ConnectionError):
+                while connection.recv(4096):  # times out if it was left open
+                    pass
+
+
+@pytest.mark.asyncio
+async def test_a_cut_also_breaks_a_connection_that_is_being_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    connect, dialling = asyncio.open_connection, asyncio.Event()
+
+    async def hang(*_: object) -> None:
+        dialling.set()
+        await asyncio.Future()
+
+    async with FaultProxy("127.0.0.1:1") as proxy:
+        monkeypatch.setattr(asyncio, "open_connection", hang)
+        reader, writer = await connect(*proxy.endpoint.split(":"))
+        await dialling.wait()
+        proxy.cut()
+        with suppress(ConnectionError):
+            assert await asyncio.wait_for(reader.read(), 30) == b""
+        writer.close()
 
 
 def test_fixtures(pytester: pytest.Pytester) -> None:
