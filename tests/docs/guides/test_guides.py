@@ -282,7 +282,7 @@ def test_shell_scripts(developer: Reader) -> None:
     desk = developer.desk
     developer.follow("change-configuration-safely#go-back")
     assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
-    desk.run("echo 'echo made >> backups' > backup; chmod +x backup")
+    desk.run(r"printf '#!/bin/sh\necho made >> backups\n' > backup; chmod +x backup")
     for _ in range(3):
         developer.follow("kvctl#once-a-day-on-one-of-several-machines")
     assert desk.run("cat backups") == "made\n"
