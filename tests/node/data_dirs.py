@@ -5,7 +5,8 @@ a format adds a directory: ``data_dirs/NAME.tar.xz``, with ``contents.json``, wh
 
 The member was one of three. Some clients wrote through another member; a snapshot was saved, and more was written; the
 two others were removed. So the directory holds versions, deletions, a compaction, leases with keys, an alarm, removed
-members, a user, and records of every type but the installation of another member's snapshot.
+members, a user, a join token in the snapshot and one in the log, and records of every type but the installation of
+another member's snapshot.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from __future__ import annotations
 import base64
 import io
 import json
+import subprocess
 import sys
 import tarfile
+import tempfile
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -22,9 +25,10 @@ from typing import Any
 import grpc
 from google.protobuf.json_format import MessageToDict
 
+from kvserver.cluster.tokens import JoinToken
 from kvserver.proto import rpc_pb2 as pb
 from tests.released.checkout import server
-from tests.support.clusters import ClusterProcesses
+from tests.support.clusters import ClusterProcesses, MemberProcess
 
 DIRECTORY = Path(__file__).parent / "data_dirs"
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
@@ -89,6 +93,14 @@ def contents(api: Api) -> dict[str, Any]:
     }
 
 
+def create_token(member: MemberProcess, commit: str) -> str:
+    """Give the cluster a join token; return its id."""
+    where = (f"--data-dir={member.data_dir}", f"--peer-address={member.peer_url}")
+    with tempfile.NamedTemporaryFile() as file:
+        subprocess.run([*server(commit), "token", "create", *where], stdout=file, check=True)
+        return JoinToken.read(file.name).verifier().id
+
+
 def main() -> None:
     """Make one."""
     name, commit = sys.argv[1:]
@@ -105,12 +117,14 @@ def main() -> None:
         for member_id in removed:
             api("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=member_id), pb.MemberRemoveResponse)
         api("Auth/UserAdd", pb.AuthUserAddRequest(name="ada", password="secret"), pb.AuthUserAddResponse)
+        tokens = [create_token(member, commit)]
         api("KV/Compact", pb.CompactionRequest(revision=12, physical=True), pb.CompactionResponse)
         api("Maintenance/Defragment", pb.DefragmentRequest(), pb.DefragmentResponse)
         write(api, rng)
+        tokens.append(create_token(member, commit))
         alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=member.founding_id, alarm=pb.NOSPACE)
         api("Maintenance/Alarm", alarm, pb.AlarmResponse)
-        found = {**contents(api), "removed": sorted(removed)}
+        found = {**contents(api), "removed": sorted(removed), "tokens": sorted(tokens)}
         member.stop()
         with tarfile.open(DIRECTORY / f"{name}.tar.xz", "w:xz") as archive:
             archive.add(member.data_dir, "data")

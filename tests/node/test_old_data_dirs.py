@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvserver.cluster.ledger import TrustLedger
 from kvserver.config import Config
 from kvserver.node.service import NodeService
 from kvserver.proto import rpc_pb2 as pb
@@ -68,6 +69,8 @@ class Opened(Member):
     def contents(self) -> dict[str, Any]:
         """Return what its clients see."""
         found = {**contents(self.call), "removed": self.machine.membership.removed()}
+        if tokens := TrustLedger(self.engine).tokens():
+            found["tokens"] = sorted(token.id for token in tokens)
         return dict(json.loads(json.dumps(found)))
 
 
