@@ -10,7 +10,7 @@
 The replicated settings that count here:
 
 =============  ==========================================================================================
-``size``       how many voters there should be; at first, as many as there are
+``size``       how many voters there should be; at first its founders, or else as many as there are
 ``shrinking``  set by a resize, until there are no more voters than that
 ``replaced``   the voters that spares have replaced lately; each member times them by its own clock
 =============  ==========================================================================================

@@ -29,6 +29,7 @@ from kvserver.cluster.formation import Applicant, Standing
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import Home
 from kvserver.cluster.ledger import AUTHORITY, FORMER_MEMBER, TOKEN, TrustLedger, authority_settings
+from kvserver.cluster.policy import SIZE
 from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import Verifier
 from kvserver.config import Config
@@ -75,10 +76,11 @@ class Registrar:
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
         await self._ledger.catch_up()
-        first = self._home.record.first_token
-        if first and self._home.record.promise and not self._ledger.has_begun:
+        first, charter = self._home.record.first_token, self._home.record.promise
+        if first and charter and not self._ledger.has_begun:
             settings = authority_settings(self._home.read(*SAVED), FORMER_MEMBER)
             settings[TOKEN + Verifier.decode(first).id] = first
+            settings[SIZE] = str(len(charter.founders))  # --force-new-cluster may have left fewer voters by now
             try:
                 await self._ledger.begin(settings)
             except KvError as error:

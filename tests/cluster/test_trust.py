@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -23,6 +23,7 @@ from kvserver.cluster.authorities import SAVED, Authorities, new_authorities, re
 from kvserver.cluster.channel import Json, call
 from kvserver.cluster.formation import Applicant
 from kvserver.cluster.home import Home, MachineRecord
+from kvserver.cluster.policy import wanted_size
 from kvserver.cluster.registrar import Registrar
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
@@ -128,6 +129,20 @@ async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> Non
     engine = pair.voter_server.service._engine
     engine.answer(spare_id, leader_calls.WANT_KEYS, orjson.dumps({"id": spare_id}), answers.append)
     assert "voters only" in str(answers)
+
+
+@pytest.mark.asyncio
+async def test_a_cluster_that_is_forced_right_after_its_founding_knows_its_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600)  # no setting is written before the loss
+    with Machines(tmp_path, 3, start=False) as machines:
+        async with AsyncExitStack() as founders:
+            await asyncio.gather(*(founders.enter_async_context(Server(machine.config())) for machine in machines))
+        survivor = machines["m1"]
+        async with Server(replace(survivor.config(), force_new_cluster=True)) as server:
+            await asyncio.to_thread(kvserver, "token", "list", "--data-dir", survivor.data_dir)
+            assert wanted_size(server.service._engine.machine.membership) == 3
 
 
 @pytest.mark.asyncio
