@@ -242,7 +242,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         Args:
             host: name or address.
             port: port.
-            ssl: TLS context; its ALPN protocols are set to ``h2``.
+            ssl: TLS context, with ``h2`` as its ALPN protocol.
             server_name: the name that the server's certificate has to show; ``host`` by default.
             authority: the ``:authority`` of requests; ``host:port`` by default.
             timeout_seconds: for all of it.
@@ -259,10 +259,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             limits = WireLimits(message_bytes_max=CLIENT_MESSAGE_BYTES_MAX)
         if authority is None:
             authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        scheme = "http"
-        if ssl is not None:
-            ssl.set_alpn_protocols(["h2"])
-            scheme = "https"
+        scheme = "http" if ssl is None else "https"
         connection: GrpcConnection | None = None
         bounds = limits
         name = authority

@@ -26,7 +26,7 @@ from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
 from recipes.client.settings import ChannelConfig, SocketFile
-from recipes.client.tls import why_refused
+from recipes.client.tls import offer_http2, why_refused
 from recipes.errors import UnavailableError
 
 logger = logging.getLogger(__name__)
@@ -175,16 +175,22 @@ class Pool:
             PING_SECONDS,
             PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS,
         )
-        connection = await GrpcConnection.connect(
-            endpoint.host,
-            endpoint.port,
-            socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
-            ssl=config.tls_for(endpoint),
-            server_name=config.server_name,
-            timeout_seconds=config.dial_timeout_seconds,
-            keepalive_seconds=ping_seconds,
-            keepalive_timeout_seconds=ping_timeout_seconds,
-        )
+        context = config.tls_for(endpoint)
+        try:
+            connection = await GrpcConnection.connect(
+                endpoint.host,
+                endpoint.port,
+                socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
+                ssl=context,
+                server_name=config.server_name,
+                timeout_seconds=config.dial_timeout_seconds,
+                keepalive_seconds=ping_seconds,
+                keepalive_timeout_seconds=ping_timeout_seconds,
+            )
+        except GrpcError as error:
+            if context is not None and not isinstance(error.__cause__, ConnectionRefusedError):
+                offer_http2(context)  # a program may share its context with a library that sets another protocol
+            raise
         try:
             await self._prepare(connection)
         except BaseException:

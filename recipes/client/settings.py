@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from recipes.client.endpoints import Endpoint, parse_endpoints
-from recipes.client.tls import Tls
+from recipes.client.tls import Tls, offer_http2
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class ChannelConfig:
         endpoints: The servers.
         timeout_seconds: Deadline of a call that names none.
         dial_timeout_seconds: How long connecting to one endpoint may take.
-        tls: Context for TLS, None when no endpoint needs it.
+        tls: Context for TLS that offers HTTP/2, None when no endpoint needs it.
         tls_always: Use TLS for every endpoint, not only for those whose address says ``https``.
         server_name: The name that certificates have to show, if not the host of the address.
         user: Name to authenticate with, None for no authentication.
@@ -82,7 +82,7 @@ class ChannelConfig:
             tls = Tls().context()
         elif tls is not None and not isinstance(tls, ssl.SSLContext):
             raise TypeError(f"tls={tls!r}: give Tls(ca=..., cert=..., key=...) or an ssl.SSLContext")
-        return cls(parsed, timeout, dial_timeout, tls, always, name, user, password)
+        return cls(parsed, timeout, dial_timeout, tls and offer_http2(tls), always, name, user, password)
 
     def only(self, endpoint: str | Endpoint) -> ChannelConfig:
         """Return the same for one endpoint."""

@@ -67,6 +67,15 @@ def accept_what_go_accepts(context: ssl.SSLContext) -> ssl.SSLContext:
     return context
 
 
+def offer_http2(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Return the context, which now offers HTTP/2 alone.
+
+    Not for each connection: OpenSSL frees the former list, which a handshake on another thread may be copying.
+    """
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
 def why_refused(error: ssl.SSLError, ca_setting: str) -> str:
     """Return why a handshake with a server failed, and what to do.
 

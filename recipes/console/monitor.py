@@ -299,7 +299,7 @@ class Monitor:
     async def _with_upkeep(self, reading: Reading) -> Reading:
         tls = self._connection.http_tls
         if tls is None and self._connection.tls is not None:
-            return reading  # each gRPC connection changes that context, so no thread may use it
+            return reading  # that context offers HTTP/2 alone, and each new client writes to it
         until, known = self._upkeep.get(reading.url, (0.0, Upkeep()))
         if reading.status is not None and now() >= until:
             (endpoint,) = parse_endpoints(reading.url)

@@ -21,6 +21,7 @@ from kvserver.config import Config, address_of
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
 from kvserver.security.cert_directory import CertDirectory
 from kvserver.wire.client import GrpcConnection, GrpcError
+from recipes.client.tls import offer_http2
 from tests.support.certificates import Pair, TestAuthority
 from tests.support.processes import free_port
 from tests.web.support import Raw, Served, serving
@@ -43,7 +44,7 @@ async def secure(authority: TestAuthority, **flags: object) -> AsyncIterator[Ser
 
 
 async def put_by_grpc(served: Served, context: ssl.SSLContext | None, value: bytes = b"v") -> None:
-    connection = await GrpcConnection.connect("127.0.0.1", served.port, ssl=context)
+    connection = await GrpcConnection.connect("127.0.0.1", served.port, ssl=context and offer_http2(context))
     try:
         request = PutRequest(key=b"k", value=value).SerializeToString()
         answer = PutResponse.FromString(await connection.unary(PUT, request, timeout_seconds=10))
@@ -120,7 +121,7 @@ def test_large_messages_pass_both_ways_also_when_the_client_reads_slowly(
             served.rpcs.range_answer = RangeResponse(count=1, kvs=[{"key": b"k", "value": value}]).SerializeToString()
             await put_by_grpc(served, authority.context(), value)
             assert served.rpcs.stored[b"k"] == value
-            connection = await GrpcConnection.connect("127.0.0.1", served.port, ssl=authority.context())
+            connection = await GrpcConnection.connect("127.0.0.1", served.port, ssl=offer_http2(authority.context()))
             answers = await asyncio.gather(*(connection.unary(RANGE, b"", timeout_seconds=30) for _ in range(5)))
             assert set(answers) == {served.rpcs.range_answer}
             await connection.close()

@@ -94,7 +94,7 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
         return None
     import ssl
 
-    from recipes.client.tls import accept_what_go_accepts
+    from recipes.client.tls import accept_what_go_accepts, offer_http2
 
     if bool(cert) != bool(key):
         raise bad_args(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
@@ -118,8 +118,7 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     if flags.on("insecure-skip-tls-verify"):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    return context
+    return offer_http2(context)
 
 
 def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:

@@ -245,10 +245,9 @@ class Connection:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.secure:
             if tls is None:
-                from recipes.client.tls import Tls
+                from recipes.client.tls import Tls, offer_http2
 
-                tls = Tls().context()
-                tls.set_alpn_protocols(["h2"])
+                tls = offer_http2(Tls().context())
             try:
                 self.socket = tls.wrap_socket(
                     self.socket, server_hostname=address[0] if isinstance(address, tuple) else "localhost"

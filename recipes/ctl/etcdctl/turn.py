@@ -22,7 +22,7 @@ from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.endpoints import Endpoint
 from recipes.client.settings import ChannelConfig, SocketFile
-from recipes.client.tls import Tls
+from recipes.client.tls import Tls, offer_http2
 from recipes.ctl.core.exits import EXIT_ERROR, EXIT_NOT_FREE, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
@@ -198,7 +198,7 @@ def _config(invocation: Invocation) -> ChannelConfig:
         endpoints,
         invocation.timeout,
         invocation.flags.seconds("dial-timeout"),
-        tls=client.tls or (Tls().context() if any(endpoint.tls for endpoint in endpoints) else None),
+        tls=client.tls or (offer_http2(Tls().context()) if any(endpoint.tls for endpoint in endpoints) else None),
         user=None if client.credentials is None else client.credentials.user,
         password="" if client.credentials is None else client.credentials.password,
         keepalive=client.keepalive,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -129,3 +130,20 @@ async def test_users_roles_and_tokens_that_expire(server: SecureEtcd, tls: Tls) 
         with pytest.raises(ValueError, match="readwrite"):
             await auth.grant_permission("app", "all", "k")  # type: ignore[arg-type]
         await auth.disable()
+
+
+async def test_connections_do_not_write_to_the_context_that_their_threads_share(server: SecureEtcd, tls: Tls) -> None:
+    async with Client(server.client_url, tls=tls, timeout=30, dial_timeout=30) as kv:
+        with patch.object(ssl.SSLContext, "set_alpn_protocols") as written:
+            async with Session(kv) as session:
+                await kv.put("k", "v", lease=session)
+                await kv.maintenance.status(server.client_url)
+    written.assert_not_called()
+
+
+async def test_a_context_that_another_library_has_changed_still_connects(server: SecureEtcd, tls: Tls) -> None:
+    context = tls.context()
+    context.check_hostname = False
+    async with Client(server.client_url, tls=context, timeout=30) as kv:
+        context.set_alpn_protocols(["http/1.1"])  # as urllib3 does for each of its connections
+        await kv.put("k", "v")
