@@ -93,9 +93,8 @@ def test_a_certificate_can_name_nobody(tmp_path: Path) -> None:
     assert certificate.subject.rfc4514_string() == "OU=web"
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
+def test_mistakes_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    steps = [  # each finds what those before have made
         (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; make it with"),
         (["init"], ""),
         (["init"], "exists already"),
@@ -109,17 +108,12 @@ def test_a_certificate_can_name_nobody(tmp_path: Path) -> None:
         (["client", "both"], ""),
         (["revoke", "both"], "say clients/both or members/both"),
         (["revoke", "members/both"], ""),
-    ],
-)
-def test_mistakes_are_named(
-    arguments: list[str], message: str, tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
-) -> None:
-    certs = tmp_path_factory.getbasetemp() / "mistakes"  # one for all: the third finds what the second made
-    step, *rest = arguments
-    code = main([step, str(certs), *rest])
-    said = capsys.readouterr().err
-    assert code == bool(message)
-    assert not message or any(part in said for part in message.split("|"))
+    ]
+    for (step, *rest), message in steps:
+        code = main([step, str(tmp_path / "certs"), *rest])
+        said = capsys.readouterr().err
+        assert code == bool(message), (step, rest, said)
+        assert not message or any(part in said for part in message.split("|")), said
 
 
 def test_a_members_folder_stands_for_all_its_flags(tmp_path: Path) -> None:
