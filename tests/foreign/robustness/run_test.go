@@ -32,10 +32,7 @@ var (
 	faultName = flag.String("fault", "", "this fault, whatever the number")
 )
 
-const (
-	runTimeMax   = 2 * time.Minute
-	checkTimeMax = 2 * time.Minute
-)
+const runTimeMax = 2 * time.Minute
 
 // result has the facts of a run; RunResult in results.py explains them, and gives the verdict.
 type result struct {
@@ -116,8 +113,7 @@ func TestRun(t *testing.T) {
 	requests, err := logged.forModel(t.TempDir())
 	require.NoError(t, err, trouble)
 	facts.Leaders, facts.Transfers = logged.Leaders, logged.Transfers
-	judged := validate.ValidateAndReturnVisualize(
-		log, validate.Config{ExpectRevisionUnique: unique}, seen.reports, requests, checkTimeMax)
+	judged := judge(log, validate.Config{ExpectRevisionUnique: unique}, seen.reports, requests)
 	facts.Checks["linearization"] = judged.Linearization.String()
 	facts.Checks["watch"] = judged.Watch.String()
 	facts.Checks["serializable"] = judged.Serializable.String()
