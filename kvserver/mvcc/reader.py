@@ -133,7 +133,9 @@ class RangeReader:
             keys = take(store._order, start, end, size)
             if others := take(changes.existed if caught_up else store._deleted, start, end, size):
                 keys = sorted(dict.fromkeys(keys + others), reverse=backwards)[:size]
-            if caught_up:
+            if caught_up and not changes.keys:  # hot: the benchmark's range of 1,000 keys
+                yield list(map(store._live.__getitem__, keys))
+            elif caught_up:
                 live, changed = store._live, changes.keys
                 found = [store.get_at(key, revision) if key in changed else live[key] for key in keys]
                 yield list(filter(None, found))
