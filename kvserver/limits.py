@@ -429,12 +429,8 @@ ASKED_LATELY_TICKS = 2
 """A member that passed on a client's request within so many ticks is told of commits at once."""
 
 PEER_NEWS_SECONDS = 0.002
-"""How long a leader holds messages that nobody waits for: news of a commit, and all for a follower that the quorum did
-not need. A client that writes one thing after the other has sent its next request by then."""
-
-PEER_MERGED_ENTRIES_MAX = 128
-PEER_MERGED_BYTES_MAX = 64 * 1024
-"""Held appends become one message up to this size; larger ones gain nothing by it."""
+"""How long news of a commit may wait for entries to go along with: a client that writes one thing after the other has
+sent its next request by then."""
 
 PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
 """Longest time that a snapshot on its way may stand still: the receiver syncs what it has got from time to time."""

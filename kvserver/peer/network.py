@@ -22,7 +22,6 @@ from tornado.iostream import IOStream, StreamClosedError
 
 from kvserver import limits
 from kvserver.metrics import Value
-from kvserver.node.core.outbox import Outbox
 from kvserver.node.core.transport import Done, NotAskedError, Receiver
 from kvserver.peer import snapshots
 from kvserver.peer.codec import MessageEncoder, PeerProtocolError
@@ -31,7 +30,7 @@ from kvserver.peer.identity import MESSAGES_PATH, SNAPSHOTS_PATH, Caller, Identi
 from kvserver.peer.incoming import Incoming
 from kvserver.peer.outgoing import Outgoing
 from kvserver.peer.port import Hosts, Pages, PeerPort
-from kvserver.raft import Message
+from kvserver.raft import Message, MessageType
 from kvserver.runtime import Clock, Rng
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
@@ -78,8 +77,9 @@ class Network:
         self._broken_before: dict[int, int] = {}
         self._encoder = MessageEncoder()
         self._unreachable: set[int] = set()
-        self._outbox = Outbox()
-        self._outbox_timer: asyncio.TimerHandle | None = None
+        self._news: dict[int, Message] = {}
+        self._news_due = 0.0
+        self._news_timer: asyncio.TimerHandle | None = None
         self._snapshots: set[asyncio.Task[None]] = set()
         self._disk: ThreadPoolExecutor | None = None
         self._pinger: asyncio.TimerHandle | None = None
@@ -162,7 +162,10 @@ class Network:
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send Raft messages; see ``Transport``. They are on their way when this returns."""
-        messages = self._outbox.along_with(messages)
+        if self._news:
+            for message in messages:
+                if message.type is MessageType.APPEND:
+                    self._news.pop(message.to_id, None)  # this one says it too
         encode = self._encoder.encode
         if len(messages) == 1:
             message = messages[0]
@@ -175,19 +178,22 @@ class Network:
             self._write(member_id, b"".join(ours))
 
     def send_soon(self, messages: Sequence[Message]) -> None:
-        """Send messages that nobody waits for within a moment; see ``Transport``."""
-        self._outbox.hold(messages, self._loop.time())
-        if self._outbox_timer is None:
-            self._set_outbox_timer()
+        """Send news of commits, alone if nothing else goes to the same members within a moment; see ``Transport``."""
+        if not self._news:
+            self._news_due = self._loop.time() + limits.PEER_NEWS_SECONDS
+            if self._news_timer is None:
+                self._news_timer = self._loop.call_at(self._news_due, self._send_news)
+        for message in messages:
+            self._news[message.to_id] = message
 
-    def _set_outbox_timer(self) -> None:
-        due = self._outbox.due_at
-        self._outbox_timer = None if due is None else self._loop.call_at(due, self._send_held, due)
-
-    def _send_held(self, due: float) -> None:
-        messages = self._outbox.take_due(due)
-        self._set_outbox_timer()
-        self.send(messages)
+    def _send_news(self) -> None:
+        self._news_timer = None
+        if self._news and self._loop.time() < self._news_due:  # those that it was set for went along with entries
+            self._news_timer = self._loop.call_at(self._news_due, self._send_news)
+            return
+        news, self._news = self._news, {}
+        if news:
+            self.send(list(news.values()))
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
         """Stream a state beside the messages; see ``Transport``."""

@@ -80,8 +80,6 @@ class Raft:
         check_conf_state(self.conf_state)
         self.lead_transferee = 0
         """While leading: to whom leadership is being handed over."""
-        self.outpaced: list[int] = []
-        """The members without whom the latest commit or read had its quorum. Emptied at each tick: all race anew."""
 
         self._logger = config.logger
         self._progress: dict[int, FollowerProgress] = {}
@@ -363,7 +361,6 @@ class Raft:
         self._heartbeat_elapsed = 0
         self._draw_election_timeout()
         self._votes = {}
-        self.outpaced = []
         self._reads.clear()
         self.lead_transferee = 0
         self._pending_conf_index = 0
@@ -436,7 +433,6 @@ class Raft:
                 self._election_elapsed = 0
                 self._campaign()
             return
-        self.outpaced = []
         self._heartbeat_elapsed += 1
         if self._election_elapsed >= self.config.election_ticks:
             self._election_elapsed = 0
@@ -777,7 +773,6 @@ class Raft:
         log.commit_to(index)
         if self._peers:
             self._appends_due = True
-            self.outpaced = [member for member in self._peers if self._progress[member].match < index]
         if self._reads.waiting and self._is_only_voter():
             self._begin_read_round()
         return True
@@ -893,7 +888,6 @@ class Raft:
         reads = self._reads
         if not reads.pending or self._tally(reads.acks) is not VoteResult.WON:
             return
-        self.outpaced = [member for member in self._peers if member not in reads.acks]
         for from_id, context in reads.finish():
             if from_id == self.id:
                 self._read_states.append(ReadState(reads.index, context))

@@ -338,6 +338,16 @@ async def test_news_of_a_commit_goes_along_with_entries_or_alone_after_a_moment(
         assert two.messages[1].entries
 
 
+async def test_each_news_waits_its_own_moment_for_entries() -> None:
+    async with cluster() as (one, two):
+        news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
+        one.network.send_soon([news])
+        one.network._send_news()  # the time of earlier news is over, which went along with entries
+        one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
+        await until(lambda: len(two.messages) == 2)
+        assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
+
+
 async def test_a_dial_that_a_proxy_holds_is_made_anew_when_the_member_shows_itself(monkeypatch) -> None:
     monkeypatch.setattr(limits, "PEER_DIAL_SECONDS", 3600)
     one, port = Member(1), free_port()

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.errors import KvError, TimeoutConnectionLostError
-from kvserver.node.core.outbox import Outbox
 from kvserver.node.core.transport import Done, NotAskedError, SnapshotReceiver
 from kvserver.peer import codec
 from kvserver.raft import Message, MessageType
@@ -91,7 +90,7 @@ class Port:
         self._process = process
         self._id = process.host.member_id
         self.peers: dict[int, tuple[str, ...]] = {}
-        self._outbox = Outbox()
+        self._news: dict[int, Message] = {}
 
     def set_peers(self, peers: Mapping[int, tuple[str, ...]]) -> None:
         """Learn who the others are."""
@@ -100,8 +99,10 @@ class Port:
     def send(self, messages: Sequence[Message]) -> None:
         """Send Raft messages."""
         groups: dict[int, list[Message]] = {}
-        for message in self._outbox.along_with(messages):
+        for message in messages:
             self._check_promise(message)
+            if message.type is MessageType.APPEND:
+                self._news.pop(message.to_id, None)
             groups.setdefault(message.to_id, []).append(message)
         one_by_one = self._network.options.reorder
         for group in groups.values():
@@ -109,11 +110,15 @@ class Port:
                 self._network.send(part)
 
     def send_soon(self, messages: Sequence[Message]) -> None:
-        """Send what nobody waits for a little later, through the product's outbox."""
-        now = self._network.world.now
-        self._outbox.hold(messages, now)
-        wait = limits.PEER_NEWS_SECONDS
-        self._process.call_later(wait, lambda: self.send(self._outbox.take_due(now + wait)))
+        """Send news of commits a little later, unless another append comes first."""
+        if not self._news:
+            self._process.call_later(limits.PEER_NEWS_SECONDS, self._send_news)
+        for message in messages:
+            self._news[message.to_id] = message
+
+    def _send_news(self) -> None:
+        news, self._news = self._news, {}
+        self.send(list(news.values()))
 
     def _check_promise(self, message: Message) -> None:
         """Demand that a promise leaves only once what it promises is durable."""

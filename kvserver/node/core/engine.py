@@ -528,28 +528,27 @@ class Engine:
 
     def _send(self, messages: list[Message]) -> None:
         """Send messages, and a snapshot beside them to each member that needs entries which are dropped."""
-        # A message wakes its receiver. If that one has asked nothing lately, none of its clients waits for news of
-        # commits; and if the quorum is quicker without it, nobody waits for its answers either.
+        if any(message.type is MessageType.SNAPSHOT for message in messages):
+            for message in messages:
+                if message.type is MessageType.SNAPSHOT:
+                    self._snapshot_transfer.send(message, self.transport)  # before anything more is applied
+            messages = [message for message in messages if message.type is not MessageType.SNAPSHOT]
+        # A message wakes its receiver, which may take the processor from this member while it answers clients. A member
+        # that has asked nothing lately has no client that waits for news of commits: the news goes along with the next
+        # entries.
         lately = self._ticks - limits.ASKED_LATELY_TICKS
-        outpaced = self.raft.outpaced
-        urgent: list[Message] = []
-        later: list[Message] = []
-        for message in messages:
-            kind, member = message.type, message.to_id
-            if kind is MessageType.APPEND:
-                can_wait = member in outpaced or not message.entries
-            else:
-                can_wait = kind is MessageType.HEARTBEAT and member in outpaced
-            if kind is MessageType.SNAPSHOT:
-                self._snapshot_transfer.send(message, self.transport)  # before anything more is applied
-            elif can_wait and self._asked.get(member, 0) < lately:
-                later.append(message)
-            else:
-                urgent.append(message)
-        if urgent:
-            self.transport.send(urgent)
-        if later:
-            self.transport.send_soon(later)
+        asked = self._asked
+        news = [
+            message
+            for message in messages
+            if message.type is MessageType.APPEND and not message.entries and asked.get(message.to_id, 0) < lately
+        ]
+        if news:
+            self.transport.send_soon(news)
+            if len(news) == len(messages):
+                return
+            messages = [message for message in messages if message not in news]
+        self.transport.send(messages)
 
     def _install(self, index: int) -> Generator[None, None, bytes]:
         """Load a snapshot of another member that is durable and recorded in the log."""

@@ -44,7 +44,11 @@ class Transport(Protocol):
         ...
 
     def send_soon(self, messages: Sequence[Message]) -> None:
-        """Send appends and heartbeats that nobody waits for: a little later, or with the next message (``outbox``)."""
+        """Send appends without entries, a little later.
+
+        Such appends only tell how far the log is committed, and nobody waits for that. Until one is on its way, another
+        append to the same member makes it needless.
+        """
         ...
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
