@@ -101,8 +101,9 @@ def main() -> None:
         settings = Settings(options.seconds, Path(directory))
         cases = [case for case in all_cases(settings) if any(word in case.name for word in words)] if words else SIX
         cases = [case for case in cases if not (case.door or case.args)]  # the servers have no flags of their own
+        cases = [case for case in cases if case.metrics[0].higher_is_better]  # a duration is no rate
         if not cases:
-            sys.exit(f"no case has one of these words in its name: {options.only}")
+            sys.exit(f"no case that counts requests has one of these words in its name: {options.only}")
         for case in cases:
             found = compare(case, settings, options.members, options.pairs)
             print(f"{case.name:<38} {'new':>10} {'old':>10} {'ratio':>6}", flush=True)
