@@ -401,7 +401,8 @@ def run(cron, name):
             return await taking
         except StopAsyncIteration:
             return None
-    print(name, "took" if asyncio.run(main()) else "did not take", flush=True)
+    said = "took" if asyncio.run(main()) else "did not take"
+    os.write(1, f"{name} {said}\\n".encode())  # in one piece: the other child writes too
 
 cron = Cron(Client(sys.argv[1], namespace=sys.argv[2], timeout=30), "report", sys.argv[3], late=7200)
 children = []
