@@ -30,6 +30,9 @@ _log = logging.getLogger(__name__)
 CLIENT_MESSAGE_BYTES_MAX = (1 << 31) - 1
 """Largest answer taken: a range answer may be as large as the store; etcd's own client says the same."""
 
+FINISH_SECONDS_MAX = 0.3
+"""How long closing waits for calls that run to their end: enough for a server that answers, little for Ctrl-C."""
+
 _KEEPALIVE_TIMEOUT_SECONDS = 10.0
 
 
@@ -38,28 +41,40 @@ class UnaryFuture(asyncio.Future[bytes]):
 
     Attributes:
         request: Path and message, where the caller has noted them so that the call can be made elsewhere as well.
+        runs_to_end: Set by a caller whose server must not see this call cancelled. Once it is sent, only its deadline
+            resets the stream; an answer that nobody wants any more is dropped.
     """
 
-    __slots__ = ("connection", "deadline", "message", "request", "stream_id")
+    __slots__ = ("connection", "deadline", "message", "request", "runs_to_end", "stream_id")
 
     connection: GrpcConnection
     deadline: float | None
     message: bytes | None
     request: tuple[bytes, bytes] | None
+    runs_to_end: bool
     stream_id: int
 
     def cancel(self, msg: object = None) -> bool:
         """Cancel the call."""
         if not super().cancel(msg):
             return False
-        self.connection.cancel_unary(self)
+        self._give_up()
         return True
 
     def answer(self, result: bytes) -> None:
-        """Complete the call with an answer from elsewhere; its stream is reset."""
+        """Complete the call with an answer from elsewhere."""
         if not self.done():
-            self.connection.cancel_unary(self)
+            self._give_up()
             self.set_result(result)
+
+    def _give_up(self) -> None:
+        if self.runs_to_end:
+            heir = UnaryFuture(loop=self.get_loop())
+            heir.connection, heir.request, heir.runs_to_end = self.connection, None, True
+            heir.add_done_callback(_mark_retrieved)
+            if self.connection.hand_over(self, heir):
+                return
+        self.connection.cancel_unary(self)
 
 
 class ClientStream(CallStream):
@@ -316,6 +331,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         future.connection = self
         future.message = None
         future.request = None
+        future.runs_to_end = False
         future.stream_id = 0
         if timeout_seconds is None:
             future.deadline = None
@@ -379,12 +395,27 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             self._close_callbacks.append(callback)
 
     async def close(self) -> None:
-        """Fail the calls that are open, say GOAWAY, and wait until the transport is closed."""
+        """Fail the calls that are open, say GOAWAY, and wait until the transport is closed.
+
+        Calls that are to run to their end get a moment for that first.
+        """
+        try:
+            await self._let_finish()
+        finally:
+            if self._transport is not None:
+                self.go_away()
+                self.connection_failed("the connection was closed by its owner")
+                self._flush()
         if self._transport is not None:
-            self.go_away()
-            self.connection_failed("the connection was closed by its owner")
-            self._flush()
             await asyncio.shield(self._closed_future)
+
+    async def _let_finish(self) -> None:
+        end = self._loop.time() + FINISH_SECONDS_MAX
+        while (left := end - self._loop.time()) > 0:  # a call that is cancelled meanwhile has another future
+            calls = [call for call in self.unanswered(self.last_call) if call.runs_to_end]
+            if not calls:
+                return
+            await asyncio.wait(calls, timeout=left)
 
     def abort(self) -> None:
         """Drop the connection at once; what waits to be sent is lost, and the calls that are open fail."""
@@ -484,7 +515,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             self._transport.abort()
 
 
-def _mark_retrieved(future: asyncio.Future[None]) -> None:
+def _mark_retrieved(future: asyncio.Future[None] | asyncio.Future[bytes]) -> None:
     if not future.cancelled():
         future.exception()
 

@@ -402,6 +402,18 @@ class ClientConnection(Machine):
         if entry is not None:
             self._drop(stream_id, entry, ErrorCode.CANCEL)
 
+    def hand_over(self, completion: Completion, heir: Completion) -> bool:
+        """Have the outcome of a unary call go to another completion; return False if the call is not under way."""
+        entry = self._streams.get(completion.stream_id)
+        if entry is None:
+            return False
+        heir.stream_id, heir.deadline, heir.message = completion.stream_id, completion.deadline, completion.message
+        if isinstance(entry, _UnaryStream):
+            entry._completion = heir
+        else:
+            self._streams[heir.stream_id] = heir
+        return True
+
     def cancel_stream(self, stream: CallStream, error: GrpcError) -> None:
         """Reset a streaming call."""
         if stream._ended:

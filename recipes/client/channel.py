@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError
+from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.lifecycle import result_of
 from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal, wants_login, wants_other_member
 from recipes.client.background import background_loop, on_background_thread
@@ -55,6 +55,7 @@ HASTE_SECONDS_MIN = 1.0
 """A call that was given less time than this says nothing about its server when the time has passed."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
+_TXN = b"/etcdserverpb.KV/Txn"
 
 Metadata = tuple[tuple[bytes, bytes], ...]
 
@@ -194,8 +195,8 @@ class Channel:
             return await self._unary_slowly(path, message, timeout, read_only, local, None)
         metadata = self._local_metadata if local else self._metadata
         call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
-        if read_only and self._several:
-            call.request = (path, message)
+        if read_only:
+            self._note_read(call, path, message)
         try:
             return await call
         except GrpcError as error:
@@ -226,13 +227,18 @@ class Channel:
             metadata = self._local_metadata if local else self._metadata
             try:
                 call = connection.unary(path, message, timeout_seconds=remaining, metadata=metadata)
-                if read_only and self._several:
-                    call.request = (path, message)
+                if read_only:
+                    self._note_read(call, path, message)
                 return await call
             except GrpcError as error:
                 failed = error
                 failed.code = protocol_code(error.code, error.message)
             await self._after_failure(connection, failed, metadata, remaining, read_only, (path, message))
+
+    def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
+        if self._several:
+            call.request = (path, message)
+        call.runs_to_end = path == _TXN  # early releases of etcd 3.5 die when a txn of reads is cancelled (etcd #14110)
 
     async def stream(self, path: bytes, *, timeout: float | None = None, local: bool = False) -> ClientStream:
         """Open a stream; it lives on one connection and ends with it.

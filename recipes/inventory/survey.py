@@ -23,7 +23,6 @@ from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.keys import to_text
 from recipes.client.listing import list_range
-from recipes.client.safe_writes import shielded
 from recipes.client.types import KeyValue, RangeResult
 from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
@@ -233,7 +232,7 @@ async def list_recipe_keys(
 
     found, revision = await list_range(client.rpc, *span, only_keys=is_wanted)
     for reads in _batches([(key, b"") for key in records], revision):
-        answer = await _read(client, rpc_pb2.TxnRequest(success=reads))
+        answer = await client.rpc.kv.txn(rpc_pb2.TxnRequest(success=reads), read_only=True)
         found.update((kv.key, kv) for one in answer.responses for kv in one.response_range.kvs)
     return list(found.values()), revision
 
@@ -253,15 +252,6 @@ async def _written_by(client: Client, revisions: Sequence[int]) -> dict[int, flo
             if bracket.HasField("later"):
                 found[revision] = bracket.later.unix_ms / 1000 + ahead
     return found
-
-
-async def _read(client: Client, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
-    """Return the answer to a txn of reads, which is not cancelled with its caller: etcd 3.5.1 dies of that."""
-
-    async def ask() -> rpc_pb2.TxnResponse:
-        return await client.rpc.kv.txn(request, read_only=True)
-
-    return await shielded(ask())
 
 
 def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:

@@ -23,7 +23,7 @@ from recipes.client.clock import now
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import ClientError
-from recipes.queue.store import ItemPosition, QueueStore, id_in, read
+from recipes.queue.store import ItemPosition, QueueStore, id_in
 
 logger = logging.getLogger(__name__)
 
@@ -152,7 +152,7 @@ class Head:
             if ends_early := gaps[-1][0] < horizon:
                 gaps[-1] = gaps[-1][0], horizon
             try:
-                result = await read(store.client, self._reads(bookmark, gaps, limit), timeout)
+                result = await store.client.txn(then=self._reads(bookmark, gaps, limit), timeout=timeout)
             except ClientError as error:
                 if error.message != TooManyOperationsError.message or not bookmark.marks:
                     raise

@@ -12,7 +12,7 @@ from dataclasses import replace
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.queue.store import ItemPosition, Origin, QueueStore, Tries, id_in, read
+from recipes.queue.store import ItemPosition, Origin, QueueStore, Tries, id_in
 
 PAGE_KEYS = 5000
 """Keys read at once."""
@@ -50,7 +50,7 @@ class Search:
         reads = [Get(key, revision=revision) for key in (store.tries_key(self._id), store.claim_key(self._id))]
         if self.origin is not None:
             reads.append(Get(store.origin_key(self.origin, self._id), keys_only=True, revision=revision))
-        result = await read(store.client, reads, self._timeout)
+        result = await store.client.txn(then=reads, timeout=self._timeout)
         self._revision = revision or result.revision
         self.tries, self.claimed = Tries.decode(result.range(0).first), bool(result.range(1))
         self.unmoved = None if self.origin is None else result.range(2).first
@@ -90,7 +90,7 @@ async def find_key(client: Client, where: Get, item_id: str, timeout: float | No
     """Return the first key of a range that is about an item, without its value; the range is read in pages."""
     where = replace(where, keys_only=True, limit=PAGE_KEYS)
     while True:
-        result = await read(client, [where], timeout)
+        result = await client.txn(then=[where], timeout=timeout)
         page = result.range(0)
         found = next((item for item in page if id_in(item.key) == item_id), None)
         if found is not None or not page.more:

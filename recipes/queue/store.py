@@ -33,11 +33,9 @@ from kvserver.proto import kv_pb2
 from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
-from recipes.client.in_time import opening
-from recipes.client.safe_writes import shielded
 from recipes.client.servertime import servers_now
-from recipes.client.txn import Compare, CreateRevision, Get, Put
-from recipes.client.types import KeyValue, TxnResult
+from recipes.client.txn import Compare, CreateRevision, Put
+from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 
@@ -137,15 +135,6 @@ class Tries:
         except (ValueError, KeyError, TypeError) as error:
             logger.warning("%s is not readable, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
-
-
-async def read(client: Client, reads: Sequence[Get], timeout: float | None) -> TxnResult:
-    """Read in one txn, which is not cancelled with its caller: etcd 3.5.1 dies of that."""
-
-    async def to_its_end() -> TxnResult:
-        return await shielded(client.txn(then=reads, timeout=timeout))
-
-    return await opening(client, to_its_end())
 
 
 class QueueStore:

@@ -186,7 +186,7 @@ async def test_only_holders_write_while_many_count(
     node: EmbeddedNode, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "CROWD", 1)
-    # Not on etcd 3.5.1, which panics when a txn of reads is cancelled half-way; the campaign runs on the newest.
+    # Not on etcd 3.5.1, which panics when a lost connection cuts a txn of reads; the campaign runs on the newest.
     monkeypatch.setattr(interleavings, "ACTS", 4)
     assert (await interleavings.contest(node.endpoint, namespace, contest, seed=1, tasks=3)).accepted > 0
 

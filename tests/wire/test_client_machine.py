@@ -321,6 +321,20 @@ def test_cancelling_resets() -> None:
     assert len(stream.ends) == 1
 
 
+@pytest.mark.parametrize("arrived", [0, 1, 2, 3])
+def test_a_call_that_is_handed_over_goes_on_without_a_reset(arrived: int) -> None:
+    client = Client()
+    call, heir, body = client.unary(), Outcome(), b"answer"
+    client.out()
+    data = message(body)
+    parts = [client.initial(1), frame(DATA, 0, 1, data[:7]), frame(DATA, 0, 1, data[7:]), client.trailers(1)]
+    client.feed(b"".join(parts[:arrived]))
+    assert client.machine.hand_over(call, heir)
+    assert not of(client.out() + client.feed(b"".join(parts[arrived:])), RST)
+    assert (call.done(), heir.result) == (False, body)
+    assert not client.machine.hand_over(heir, Outcome())
+
+
 def test_deadlines() -> None:
     client = Client(greeting=settings((3, 1)))
     first = client.unary(timeout=5)

@@ -220,7 +220,7 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
         async with asyncio.timeout(SECONDS):
             await waiting[0]
             await held.lost.wait()
-    await asyncio.gather(*waiting)  # not cancelled: etcd 3.5.1 dies of that during a txn of reads
+    await asyncio.gather(*waiting)
     for one in wanted:
         await one.release()
 
