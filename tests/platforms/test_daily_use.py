@@ -24,7 +24,7 @@ from recipes.sync import Client
 from recipes.testing import EmbeddedCluster, EmbeddedNode
 from tests.platforms.pythons import ROOT
 from tests.support.platforms import WINDOWS
-from tests.support.processes import NodeProcess
+from tests.support.processes import NodeProcess, free_port
 
 pytestmark = pytest.mark.processes
 
@@ -103,6 +103,7 @@ def test_data_survives_a_kill_and_comes_back_from_a_backup(tmp_path: Path) -> No
             for key, value in written.items():
                 kv.put(key, value)
         server.kill()
+        server.port = free_port()  # now and then Wine keeps the listening socket of a killed process
         assert stored(server.start()) == written
         backup.write_text("yesterday's")
         assert run(*kvctl(server), "snapshot", "save", str(backup))[0] == 0
