@@ -733,9 +733,10 @@ async def test_each_item_is_finished_once_and_never_claimed_twice_at_a_time(kv: 
     async def consume(jobs: Consumer) -> None:
         async for job in jobs:
             other = working.get(job.id)
-            # Its lease may have been ended by force before its consumer was told; then the guard is what counts.
-            assert other is None or not await kv.txn(when=[other.guard()]), f"{job} and {other}"
-            working[job.id] = job
+            if other is None or other.fencing_token < job.fencing_token:
+                working[job.id] = job
+            # The lease of either may have been ended by force before its consumer was told; then the guards count.
+            assert other is None or not await kv.txn(when=[other.guard(), job.guard()]), f"{job} and {other}"
             action = rng.random()
             try:
                 if action < 0.6:
