@@ -60,7 +60,7 @@ class SpareLeases:
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
             if not self._sweeping:
                 self._sweeping = True
-                post(SpareLeases._sweep, self)
+                post(SpareLeases._sweep_later, self)
         return True
 
     def revoke(self, idle_seconds: float = 0.0) -> None:
@@ -80,9 +80,13 @@ class SpareLeases:
         self._closed = True
         self.revoke()
 
+    def _sweep_later(self) -> None:
+        # Not at once: a busy client has taken the lease again by then, and each release would wake this loop anew.
+        background_loop().call_later(IDLE_SECONDS / 4, self._sweep)
+
     def _sweep(self) -> None:
         self.revoke(IDLE_SECONDS)
         with self._lock:
             self._sweeping = bool(self._by_ttl)
             if self._sweeping:
-                background_loop().call_later(IDLE_SECONDS / 4, self._sweep)
+                self._sweep_later()

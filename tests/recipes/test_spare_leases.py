@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
@@ -156,3 +157,13 @@ async def test_a_loss_before_the_watch_begins_is_raised(kv: Client, monkeypatch:
     with pytest.raises(SessionLostError, match="lock 'x' is no longer held"):
         async with Lock(kv, "x") as held:
             await kv.delete(held.key)
+
+
+async def test_locks_in_a_row_wake_the_background_loop_once(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spare_leases, "IDLE_SECONDS", 600)
+    post = Mock(wraps=spare_leases.post)
+    monkeypatch.setattr(spare_leases, "post", post)
+    for _ in range(30):
+        async with Lock(kv, "busy", ttl=60):
+            pass
+    assert post.call_count == 1
