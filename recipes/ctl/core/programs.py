@@ -54,10 +54,11 @@ class Program:
 
     def _wait_beside(self, client: Client) -> tuple[bytes, bytes]:
         captured: list[tuple[bytes, bytes]] = []
+        wake = client.waker()
 
         def wait() -> None:
             captured.append(self._process.communicate())
-            client.wake()
+            wake()
 
         waiter = threading.Thread(target=wait, daemon=True)
         waiter.start()

@@ -19,7 +19,6 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
@@ -547,7 +546,7 @@ class Client:
 
     def _select(self, timeout: float | None, connection: Connection | None) -> None:
         if sys.platform == "win32":  # its select() wants a socket at least, and Ctrl-C does not end it
-            self._waker()
+            self._wake_socket()
             timeout = _CTRL_C_SECONDS if timeout is None else min(timeout, _CTRL_C_SECONDS)
         if connection is not None and connection.machine.closing:
             connection = None
@@ -567,16 +566,25 @@ class Client:
             if reason is not None:
                 connection.machine.connection_failed(reason)
 
-    def wake(self) -> None:
-        """Make :meth:`wait` look again; from any thread."""
-        with suppress(BlockingIOError):  # enough bytes wait to wake it
-            self._waker().send(b"\0")
+    def waker(self) -> Callable[[], None]:
+        """Return a function by which another thread makes :meth:`wait` look again; it may outlive the client."""
+        end = self._wake_socket()
+
+        def wake() -> None:
+            try:
+                end.send(b"\0")
+            except OSError as error:
+                # No failure if enough bytes wait to wake it, or nobody waits any more.
+                if not isinstance(error, BlockingIOError) and self._wake_pair:
+                    raise
+
+        return wake
 
     def wake_descriptor(self) -> int:
         """Return the descriptor that wakes :meth:`wait` when a byte is written to it."""
-        return self._waker().fileno()
+        return self._wake_socket().fileno()
 
-    def _waker(self) -> socket.socket:
+    def _wake_socket(self) -> socket.socket:
         if not self._wake_pair:
             self._wake_pair = socket.socketpair()  # Windows cannot wait for a pipe
             self._wake_pair[1].setblocking(False)
@@ -649,6 +657,6 @@ class Client:
             self._connection.flush()
             self._leave(self._connection)
         self._selector.close()
-        for end in self._wake_pair:
+        ends, self._wake_pair = self._wake_pair, ()
+        for end in ends:
             end.close()
-        self._wake_pair = ()

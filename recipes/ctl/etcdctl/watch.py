@@ -196,8 +196,7 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
     client = invocation.client()
     watcher = ResumingWatches(client)
     watches: list[tuple[Watch, list[str]]] = []
-    client.wake_descriptor()
-    lines = _Input(invocation, client.wake).lines
+    lines = _Input(invocation, client.waker()).lines
 
     def something() -> bool:
         watcher.pump()

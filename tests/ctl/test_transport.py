@@ -1,0 +1,48 @@
+"""Other threads wake the blocking client of the commands."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import closing
+
+from recipes.ctl.core.transport import Client
+from tests.support.processes import refusing_port
+from tests.support.waiting import SECONDS_MAX
+
+
+def idle_client() -> Client:
+    return Client(
+        [f"127.0.0.1:{refusing_port()}"],
+        tls=None,
+        credentials=None,
+        dial_timeout=2.0,
+        keepalive_seconds=2.0,
+        keepalive_timeout_seconds=6.0,
+        warn=print,
+    )
+
+
+def test_another_thread_ends_a_wait() -> None:
+    news: list[str] = []
+    with closing(idle_client()) as client:
+        wake = client.waker()
+        thread = threading.Thread(target=lambda: (news.append("line"), wake()))
+
+        def has_news() -> bool:
+            if thread.ident is None:  # only after the first look
+                thread.start()
+                return False
+            return bool(news)
+
+        deadline = time.monotonic() + SECONDS_MAX
+        client.wait(has_news, deadline)
+        assert time.monotonic() < deadline
+        thread.join()
+
+
+def test_waking_a_closed_client_opens_nothing() -> None:
+    with closing(idle_client()) as client:
+        wake = client.waker()
+    wake()
+    assert not client._wake_pair
