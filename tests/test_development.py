@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 from urllib.request import urlopen
 
-import grpc
 import pytest
 
 from kvserver.config import Config
@@ -18,6 +17,7 @@ from kvserver.errors import StartupError
 from kvserver.proto import rpc_pb2
 from recipes.sync import Client
 from tests.faults.client import Api
+from tests.support.channels import is_reached
 
 pytestmark = pytest.mark.processes
 
@@ -40,7 +40,7 @@ def test_a_cluster_starts_takes_writes_everywhere_and_stops_with_a_signal(tmp_pa
             for number, url in enumerate(urls):
                 api = Api(url.removeprefix("http://"))
                 try:
-                    grpc.channel_ready_future(api.channel).result(timeout=60)
+                    assert is_reached(api.channel, 60)
                     api.put(rpc_pb2.PutRequest(key=b"%d" % number))
                     found = api.range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0"))
                     assert found.count == number + 1

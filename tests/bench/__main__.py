@@ -28,7 +28,7 @@ from tests.bench.servers import KINDS, BenchCluster, BenchServer, use_etcd
 from tests.support.etcd import newest
 from tests.support.processes import ProcessFailedError
 
-FAILURES = (LoadError, grpc.RpcError, grpc.FutureTimeoutError, ProcessFailedError, SubprocessError, OSError)
+FAILURES = (LoadError, grpc.RpcError, ProcessFailedError, SubprocessError, OSError)
 """What ends a round or a case, and not the others. TimeoutError is an OSError."""
 
 REST_SECONDS = 0.3

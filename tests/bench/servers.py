@@ -15,9 +15,10 @@ from kvserver.proto import rpc_pb2
 from tests.bench import users
 from tests.bench.memory import resident_bytes
 from tests.support.certificates import TestAuthority
+from tests.support.channels import is_reached
 from tests.support.clusters import GENUINE, OURS, ClusterProcesses, MemberProcess
 from tests.support.etcd import GenuineEtcd
-from tests.support.processes import NodeProcess, ServerProcess, free_port
+from tests.support.processes import NodeProcess, ProcessFailedError, ServerProcess, free_port
 
 PLAIN, TLS, TLS_ALONE = "", "TLS", "TLS, gRPC alone"
 """How clients of gRPC reach a server: plainly, over TLS on the port that HTTP has too, as is etcd's default, or over
@@ -102,7 +103,8 @@ class BenchServer:
         if self.door != TLS_ALONE:  # its pages are elsewhere
             self.process.wait_ready(seconds_max)
         self.channel = self._open_channel()
-        grpc.channel_ready_future(self.channel).result(seconds_max)
+        if not is_reached(self.channel, seconds_max):
+            raise ProcessFailedError(f"not reached after {seconds_max} s\n{self.process.log_tail()}")
 
     def _open_channel(self) -> grpc.Channel:
         options = [("grpc.max_receive_message_length", -1)]

@@ -18,6 +18,7 @@ import grpc
 from kvserver.proto import rpc_pb2
 from tests.faults.checker import Answer, Call, Event, Request
 from tests.faults.translation import event, to_answer, to_message
+from tests.support.channels import is_reached
 
 CALL_SECONDS_MAX = 10.0
 OPTIONS = [
@@ -135,10 +136,8 @@ class Watcher(threading.Thread):
             while not self._closing.is_set():
                 api = Api(next(self._endpoints))
                 try:
-                    grpc.channel_ready_future(api.channel).result(timeout=0.2)
-                    self._watch(api)
-                except grpc.FutureTimeoutError:
-                    continue
+                    if is_reached(api.channel, 0.2):
+                        self._watch(api)
                 except grpc.RpcError as error:
                     if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
                         raise

@@ -9,12 +9,12 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import grpc
 import pytest
 
 from kvserver.proto.rpc_pb2 import DefragmentRequest, PutRequest, RangeRequest
 from tests.faults.campaign import end_of, files_of
 from tests.faults.client import Api
+from tests.support.channels import is_reached
 from tests.support.etcd import GenuineEtcd, etcdctl
 from tests.support.processes import NodeProcess
 
@@ -37,7 +37,7 @@ def connected(node: NodeProcess) -> Iterator[Api]:
     """Connect, however long the node takes: an attempt ends so soon that the first may fail on a busy machine."""
     api = Api(node.endpoint)
     try:
-        grpc.channel_ready_future(api.channel).result(timeout=SECONDS_MAX)
+        assert is_reached(api.channel, SECONDS_MAX)
         yield api
     finally:
         api.close()

@@ -17,6 +17,7 @@ from kvserver.proto import rpc_pb2
 from tests.faults.campaign import random_request
 from tests.faults.checker import Call, Put, Request
 from tests.faults.client import Api, perform, record
+from tests.support.channels import is_reached
 
 LEASE_SECONDS = 300
 """Far longer than any trial stands still: a lease that ends is lost."""
@@ -85,10 +86,8 @@ class Clients:
                 api = Api(self._endpoints[number % len(self._endpoints)])
                 number += 1
                 try:
-                    grpc.channel_ready_future(api.channel).result(timeout=0.5)
-                    work(api, client, rng)
-                except grpc.FutureTimeoutError:
-                    continue
+                    if is_reached(api.channel, 0.5):
+                        work(api, client, rng)
                 finally:
                     api.close()
         except BaseException as error:

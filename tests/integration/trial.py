@@ -28,6 +28,7 @@ from tests.faults.campaign import ALL
 from tests.faults.checker import Call, Event, Request, check, check_watch
 from tests.faults.client import Api, Watcher, perform, read_log, record
 from tests.integration.clients import Clients
+from tests.support.channels import is_reached
 from tests.support.clusters import ClusterProcesses, MemberProcess
 from tests.support.processes import free_port
 
@@ -249,7 +250,7 @@ class Trial:
         """Read everything over one member, linearizably; answers the revision."""
         api = Api(member.endpoint)
         try:
-            grpc.channel_ready_future(api.channel).result(timeout=SECONDS_MAX)
+            assert is_reached(api.channel, SECONDS_MAX)
             request = Request((ALL,))
             answers: list[Call] = []
 
