@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from kvserver.node.core.membership import cluster_id_of, member_id_of
 from recipes.ctl.admin.tree import RECIPES
 from recipes.ctl.cli import main
+from recipes.ctl.core.transport import Client
 from recipes.ctl.sidecar.tree import SIDECARS
 from tests.support.etcd import newest
 from tests.support.processes import free_port
@@ -40,6 +41,19 @@ def ports_with_long_ids() -> tuple[int, int]:
         member_id = member_id_of([f"http://127.0.0.1:{peer_port}"], "etcd-cluster")
         if min(member_id, cluster_id_of([member_id])) >= 1 << 60:
             return client_port, peer_port
+
+
+def plain_client(endpoint: str) -> Client:
+    """Return kvctl's blocking client, without TLS or a user."""
+    return Client(
+        [endpoint],
+        tls=None,
+        credentials=None,
+        dial_timeout=2.0,
+        keepalive_seconds=2.0,
+        keepalive_timeout_seconds=6.0,
+        warn=print,
+    )
 
 
 class Target:

@@ -11,9 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.transport import Client
 from recipes.ctl.core.usage import ETCDCTL_VERSION
-from tests.ctl.genuine import Server, Step, Twin
+from tests.ctl.genuine import Server, Step, Twin, plain_client
 from tests.support.etcd import newest
 from tests.support.processes import refusing_port
 
@@ -499,15 +498,7 @@ def test_enough_is_compared() -> None:
 def test_alarms_are_shown_and_cleared_as_etcdctl_does(twin: Twin) -> None:
     raised = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, alarm=rpc_pb2.NOSPACE)
     for server in (twin.theirs, twin.ours):
-        client = Client(
-            [server.endpoint],
-            tls=None,
-            credentials=None,
-            dial_timeout=2.0,
-            keepalive_seconds=2.0,
-            keepalive_timeout_seconds=6.0,
-            warn=print,
-        )
+        client = plain_client(server.endpoint)
         raised.memberID = int(server.member, 16)
         client.call("Maintenance/Alarm", raised, rpc_pb2.AlarmResponse, 5.0)
         client.close()

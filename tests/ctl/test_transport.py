@@ -6,26 +6,14 @@ import threading
 import time
 from contextlib import closing
 
-from recipes.ctl.core.transport import Client
+from tests.ctl.genuine import plain_client
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX
 
 
-def idle_client() -> Client:
-    return Client(
-        [f"127.0.0.1:{refusing_port()}"],
-        tls=None,
-        credentials=None,
-        dial_timeout=2.0,
-        keepalive_seconds=2.0,
-        keepalive_timeout_seconds=6.0,
-        warn=print,
-    )
-
-
 def test_another_thread_ends_a_wait() -> None:
     news: list[str] = []
-    with closing(idle_client()) as client:
+    with closing(plain_client(f"127.0.0.1:{refusing_port()}")) as client:
         wake = client.waker()
         thread = threading.Thread(target=lambda: (news.append("line"), wake()))
 
@@ -42,7 +30,7 @@ def test_another_thread_ends_a_wait() -> None:
 
 
 def test_waking_a_closed_client_opens_nothing() -> None:
-    with closing(idle_client()) as client:
+    with closing(plain_client(f"127.0.0.1:{refusing_port()}")) as client:
         wake = client.waker()
     wake()
     assert not client._wake_pair
