@@ -223,6 +223,8 @@ class Server:
             waiting = asyncio.create_task(_report_waiting(config))
             try:
                 await runner.ready
+                if self._attendant is not None:
+                    await self._attendant.finish_founding()
             finally:
                 waiting.cancel()
             if config.initial_corrupt_check:
@@ -243,6 +245,7 @@ class Server:
                 metrics.add_source(backups.samples)
                 self._backing_up = asyncio.create_task(backups.run())
             self._sighting = asyncio.create_task(revision_times.run())
+            runner.check()
             if engine.knows_removed and self._given.join:
                 raise MemberRemovedError("the member was removed while it started")
             web.start()

@@ -47,6 +47,7 @@ class Attendant:
         self._rng = rng
         self._home = Home(config.data_path)
         self._lock: Lock | None = None
+        self._registrar: Registrar | None = None
         self._answerer: Answerer | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -138,13 +139,18 @@ class Attendant:
         signer = Signer(engine, home, ledger)
         healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
         metrics.add_source(healer.samples)
-        registrar = Registrar(config, engine, home, ledger, signer, healer)
-        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, registrar, healer, on_removed)
+        self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
+        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed)
         upkeep.offer_admin_env()
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
         self._tasks = [asyncio.create_task(healer.run()), asyncio.create_task(upkeep.run())]
         for task in self._tasks:
             task.add_done_callback(_report_end)
+
+    async def finish_founding(self) -> None:
+        """Return when a cluster that this member has founded has its first settings, or the member has stopped."""
+        if self._registrar is not None:
+            await self._registrar.finish_founding()
 
     def take(self, sock: socket.socket, peer: str) -> None:
         """Serve a connection to the peer port that begins with the greeting of ``channel``."""

@@ -6,12 +6,13 @@ that was revoked.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from pathlib import Path
 
 from cryptography import x509
 
-from kvserver import errors
+from kvserver import errors, limits
 from kvserver.cluster.addresses import are_plain
 from kvserver.cluster.authorities import (
     CLIENTS_CA,
@@ -71,7 +72,20 @@ class Registrar:
             return [Verifier.decode(first), self._operator]
         return [*self._ledger.tokens(), self._operator]
 
-    async def catch_up(self) -> None:
+    async def finish_founding(self) -> None:
+        """Return when a cluster that this member has founded has its first settings, or the member has stopped.
+
+        Until then it looks like a cluster without a token, which neither heals nor can be resized.
+        """
+        record = self._home.record
+        while record.first_token and record.promise and not (self._ledger.has_begun or self._engine.is_stopped):
+            try:
+                await self._catch_up()
+            except KvError as error:
+                log.info("the cluster's first settings are not stored yet: %s", error)
+                await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
+
+    async def _catch_up(self) -> None:
         """Return when the settings here are current; in a new cluster, write the first ones."""
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
@@ -92,7 +106,7 @@ class Registrar:
         ask = request["ask"]
         if token == self._operator:
             if ask != "save authorities" or not self._engine.is_leaderless:  # the last member can still save them
-                await self.catch_up()
+                await self._catch_up()
             return await self._commands[ask](request)
         if ask == "standing":
             return self._standing(host)
@@ -106,7 +120,7 @@ class Registrar:
         signing = SigningRequest(**request["signing"]) if request["signing"] else None
         if ask == "return" and signing is None:
             return {}
-        await self.catch_up()
+        await self._catch_up()
         if token not in self._ledger.tokens():
             raise KvError("the token was revoked", Code.UNAUTHENTICATED)
         if signing is not None:

@@ -31,7 +31,6 @@ from kvserver.cluster.formation import Applicant
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import Home, MachineRecord
 from kvserver.cluster.ledger import TrustLedger, holder_of
-from kvserver.cluster.registrar import Registrar
 from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
@@ -86,7 +85,6 @@ class Upkeep:
     home: Home
     ledger: TrustLedger
     signer: Signer
-    registrar: Registrar
     healer: Healer
     on_removed: Callable[[], None]
     _told: set[str] = field(default_factory=set)
@@ -122,8 +120,6 @@ class Upkeep:
             return await self._report_back() if self.given.join else set()
         if not self.engine.background_tasks.is_published:
             return set()  # it is catching up: its settings may be older than its files
-        if self.home.record.first_token:
-            await self.registrar.catch_up()
         if self.ledger.has_begun:
             await self._keep_record()
         if self.ledger.authorities():

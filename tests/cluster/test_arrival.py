@@ -14,12 +14,16 @@ from kvserver import limits
 from kvserver.cluster import addresses, home
 from kvserver.cluster.authorities import SAVED, read_files
 from kvserver.cluster.channel import call
+from kvserver.cluster.ledger import TrustLedger
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
 from kvserver.config.joining import founders_expected
-from kvserver.errors import ConfigError, DataDirError, KvError
+from kvserver.errors import ConfigError, DataDirError, KvError, NoLeaderError, StartupError
+from kvserver.node.service import outcome
+from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
 from kvserver.security.issuing import is_certificate_of, public_key_of, replace_file
 from kvserver.server import Server
+from kvserver.storage import StorageFailedError, Wal
 from tests.cluster.machines import Machines
 
 
@@ -179,3 +183,54 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
             with pytest.raises(ConfigError, match="names another authority"):
                 await Server(spare.config()).start()
         assert not list(spare.home.glob("*.crt"))
+
+
+@pytest.mark.asyncio
+async def test_a_founder_serves_only_when_its_cluster_heals_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600.0)
+
+    async def size_at_start(server: Server) -> int:
+        await server.start()
+        return ReportResponse.FromString(await outcome(server.service.healing_report, ReportRequest())).size
+
+    with Machines(tmp_path, start=False) as machines:
+        servers = [Server(machine.config()) for machine in machines]
+        try:
+            assert await asyncio.gather(*map(size_at_start, servers)) == [3, 3, 3]
+        finally:
+            await asyncio.gather(*(server.stop() for server in servers))
+
+
+@pytest.mark.asyncio
+async def test_a_founder_proposes_its_first_settings_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    begin, losses = TrustLedger.begin, [NoLeaderError(), NoLeaderError()]
+
+    async def lossy(ledger: TrustLedger, settings: dict[str, str]) -> None:
+        if losses:
+            raise losses.pop()
+        await begin(ledger, settings)
+
+    monkeypatch.setattr(TrustLedger, "begin", lossy)
+    with Machines(tmp_path, 1, start=False) as machines:
+        async with Server(machines["m1"].config()) as server:
+            assert ReportResponse.FromString(await outcome(server.service.resize, ResizeRequest(size=3))).size == 3
+
+
+@pytest.mark.asyncio
+async def test_a_founder_whose_disk_fails_at_the_first_settings_does_not_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin = TrustLedger.begin
+
+    def broken(*arguments: object, **options: object) -> None:
+        raise StorageFailedError("no space left")
+
+    async def failing(ledger: TrustLedger, settings: dict[str, str]) -> None:
+        monkeypatch.setattr(Wal, "_write", broken)
+        await begin(ledger, settings)
+
+    monkeypatch.setattr(TrustLedger, "begin", failing)
+    with Machines(tmp_path, 1, start=False) as machines, pytest.raises(StartupError, match="the disk failed"):
+        await Server(machines["m1"].config()).start()

@@ -118,7 +118,8 @@ def two_lost(machines: Machines) -> str:
         machine.wipe()
     for machine in machines.start(wait=False):
         machine.wait_logged("--force-new-cluster")
-    assert "the majority is lost" in kvctl(survivor, "member", "list").stderr
+    complaint = kvctl(survivor, "member", "list").stderr
+    assert "the majority is lost" in complaint, complaint
     assert voters(survivor) == before
     survivor.stop()
     survivor.args.append("--force-new-cluster")
@@ -131,14 +132,18 @@ def two_lost(machines: Machines) -> str:
 def resize(machines: Machines) -> str:
     first = machines.start()["m1"]
     for size in (1, 3):
-        assert kvctl(first, "cluster", "resize", str(size)).returncode == 0
+        done = kvctl(first, "cluster", "resize", str(size))
+        assert done.returncode == 0, done.stderr
         until(lambda size=size: _roles(first) == (size, 3), first.log_tail)
     return "from three voters to one and back"
 
 
 def _roles(machine: JoiningProcess) -> tuple[int, int]:
     """Return how many vote and how many are members; the machine may be away for a moment."""
-    lines = kvctl(machine, "member", "list").stdout.splitlines()
+    try:
+        lines = kvctl(machine, "member", "list").stdout.splitlines()
+    except FileNotFoundError:  # admin.env goes with the data that a former voter puts aside
+        return 0, 0
     return sum(line.endswith(("voter", "leader")) for line in lines), len(lines)
 
 

@@ -436,6 +436,11 @@ class Engine:
         self._accepting = False
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether it refuses what comes, for good."""
+        return self._stopped
+
+    @property
     def is_drained(self) -> bool:
         """Whether nobody waits for an answer any more."""
         return not (

@@ -151,6 +151,11 @@ class Runner:
         self._monitor.start()
         self._driver.start()
 
+    def check(self) -> None:
+        """Raise the ``StartupError`` for which the member had to stop by itself, if it had to."""
+        if self._driver.failure is not None:
+            raise self._driver.failure
+
     def _after_turn(self) -> None:
         """Send what was answered, and tell those who wait for the member to get somewhere."""
         driver = self._driver
