@@ -216,7 +216,7 @@ class Server:
             if self._attendant is not None:
                 self._attendant.attend(config, engine, metrics, runner.end_removed)
             else:
-                machine.on_settings = self._attend_if_wanted
+                machine.settings_listeners.append(self._attend_if_wanted)
                 self._attend_if_wanted()
             checks = CorruptionChecks(engine, config.request_timeout_seconds)
             runner.start()

@@ -172,6 +172,7 @@ class NodeService:
         self._at_once: ReadsAtOnce = engine
         """Says whether a call can be answered without waiting, and without a look at who makes it."""
         engine.on_members = self._members_changed
+        engine.machine.settings_listeners.append(self._members_changed)
         engine.machine.on_auth_changed = self._auth_changed
         if self.users.enabled:
             self._guard()
@@ -606,6 +607,13 @@ class NodeService:
             done(result if isinstance(result, KvError) else MoveLeaderResponse().SerializeToString())
 
         self._engine.transfer_leadership(request.targetID, moved)
+
+    @property
+    def is_successor(self) -> bool:
+        """Whether this member is a spare that a gap among the voters waits for: that of its former self, for one."""
+        members = self._machine.membership.members()
+        voters = [member.name for member in members if not member.is_learner]
+        return self._engine.is_learner and not self.is_learner and (self.name in voters or len(voters) % 2 == 0)
 
     def _members_changed(self) -> None:
         member = self._machine.membership.get(self.member_id)

@@ -103,9 +103,15 @@ class Pages:
                 "data_corruption": self._corruption,
                 "serializable_read": lambda: self._read(True),
                 "linearizable_read": lambda: self._read(False),
-                "non_learner": lambda: "not supported for learner" if self._node.is_learner else "",
+                "non_learner": self._learner,
             },
         )
+
+    def _learner(self) -> str:
+        # Who restarts or drains one ready machine after the other would take a second vote away.
+        if self._node.is_successor:
+            return "this member is to take a voter's place, and does not vote yet"
+        return "not supported for learner" if self._node.is_learner else ""
 
     def _corruption(self) -> str:
         healthy, _ = self._node.healthy(True, frozenset({"NOSPACE"}))

@@ -11,7 +11,9 @@ from kvserver.cluster.formation import Applicant
 from kvserver.cluster.healing import Healer
 from kvserver.errors import Code, KvError
 from kvserver.node.core import formats, leader_calls
+from kvserver.node.core.membership import removal
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
+from kvserver.proto.rpc_pb2 import Member
 from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket
 from tests.node.test_guarded import Client, do, guard, told
@@ -25,9 +27,9 @@ class Tended:
     def __init__(self) -> None:
         self.cluster, self.leader = running(cluster_version="3.7.0")
         self.follower, self.victim = self.cluster.followers()
-        for shell in self.cluster.members.values():
-            for one in self.cluster.members:
-                shell.machine.membership.publish(one, f"m{one}", ())
+        for one in self.cluster.members:
+            named = Member(ID=one, name=f"m{one}").SerializeToString()
+            self.leader.engine.propose(formats.MEMBER_PUBLISH, named, None, None)
         self.now = 0.0
         self.healers = {one: self._healer(shell) for one, shell in self.cluster.members.items()}
         self.leader.engine.propose(formats.SETTINGS, formats.encode_settings({"token": "one"}), None, None)
@@ -114,6 +116,36 @@ def test_an_empty_machine_takes_the_place_of_its_former_self(tended: Tended, cap
     counts = tended.healers[tended.leader.member_id].samples()["kvserver_cluster_decisions_total"]
     assert {kind: count for (kind,), count in counts.items() if count} == {"admit": 1, "replace": 1, "promote": 1}
     assert isinstance(tended.apply(Applicant(old, new.name, new.peer_urls)), errors.MemberNotFoundError)
+
+
+def test_a_successor_is_not_ready_before_it_votes_and_other_spares_are(tended: Tended) -> None:
+    new = tended.namesake()
+    tended.cluster.isolate(tended.victim.member_id)
+    tended.wait(10)
+    successor, other = tended.join(new), tended.join(spare(4))
+    tended.wait(9)
+    assert (successor.service.is_successor, other.service.is_successor) == (True, False)
+    tended.wait(3)
+    assert (successor.service.is_successor, other.service.is_successor) == (False, False)
+
+
+def test_a_spare_is_not_ready_while_a_removed_voter_has_left_a_gap(tended: Tended) -> None:
+    successor = tended.join(spare(4))
+    tended.wait(1)
+    tended.leader.engine.propose_conf_change(removal(tended.victim.member_id), lambda result: None)
+    tended.wait(8)
+    assert successor.service.is_successor
+    tended.wait(3)
+    assert not successor.service.is_successor
+
+
+def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:
+    learner = tended.join(spare(4))
+    for token, is_learner in ((None, True), ("one", False)):
+        settings = formats.encode_settings({"token": token, "size": None})
+        tended.leader.engine.propose(formats.SETTINGS, settings, None, None)
+        tended.wait(1)
+        assert learner.service.is_learner == is_learner
 
 
 def test_the_name_of_a_living_member_is_refused_with_both_addresses(tended: Tended) -> None:

@@ -35,6 +35,7 @@ class FakeNode:
     cluster_id: int = 0xCDF818194E3A8C32
     cluster_version: str = "3.7.0"
     is_learner: bool = False
+    is_successor: bool = False
     users: FakeUsers = field(default_factory=FakeUsers)
     reason: str = ""
     asked: list[tuple[bool, frozenset[str]]] = field(default_factory=list)

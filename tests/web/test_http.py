@@ -480,14 +480,17 @@ async def test_livez_and_readyz() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_learner_is_alive_and_not_ready() -> None:
+@pytest.mark.parametrize(
+    ("state", "reason"), [("is_learner", b"not supported for learner\n"), ("is_successor", b"this member is to take")]
+)
+async def test_a_learner_is_alive_and_not_ready(state: str, reason: bytes) -> None:
     async with serving() as served:
-        served.node.is_learner = True
+        setattr(served.node, state, True)
         client = await served.connect()
         assert (await client.request("GET", "/livez")).status == 200
         answer = await client.request("GET", "/readyz")
         assert answer.status == 503
-        assert b"[-]non_learner failed: not supported for learner\n" in answer.body
+        assert b"[-]non_learner failed: " + reason in answer.body
         assert (await client.request("GET", "/health")).status == 200
         await client.close()
 

@@ -249,7 +249,7 @@ class StateMachine:
         A compaction sends watchers what they still lack, and a change of rights ends streams and reads."""
         self.on_auth_changed: Callable[[], None] = lambda: None
         """Called when users, roles or whether they count have changed, before anything more is applied."""
-        self.on_settings: Callable[[], None] = lambda: None
+        self.settings_listeners: list[Callable[[], None]] = []
         """Called when the settings of the cluster may have changed."""
         self.conf_state = ConfState()
         self.applied_index = 0
@@ -586,7 +586,8 @@ class StateMachine:
                 settings.pop(name, None)
             else:
                 settings[name] = value
-        self.on_settings()
+        for listener in self.settings_listeners:
+            listener()
         return b""
 
     def _apply_conf_change(self, entry: Entry) -> Result:
@@ -754,7 +755,8 @@ class StateMachine:
         self.lessor.adopt(lessor)
         self.watchable.adopted()
         self.on_auth_changed()
-        self.on_settings()
+        for listener in self.settings_listeners:
+            listener()
         unfinished = self.store.resume_compaction()
         if unfinished is not None:
             self._add_job(unfinished)
