@@ -179,7 +179,7 @@ kvserver_cluster_voters gauge How many voters it has.
 kvserver_cluster_spares gauge How many spares it has.
 kvserver_cluster_waiting gauge How many things it waits for; kvctl member list names them.
 kvserver_cluster_silent_seconds{member} gauge For how long the leader has missed a member.
-kvserver_cluster_decisions_total{decision} counter What this member decided as leader: admit, refuse, move, replace, promote, forget, resize, shrink.
+kvserver_cluster_decisions_total{decision} counter What this member decided as leader: admit, refuse, move, replace, promote, forget, resize, shrink, handover.
 kvserver_backup_last_success_timestamp_seconds gauge When the last good backup was begun; 0 if there is none.
 kvserver_backup_size_bytes gauge Size of the last good backup.
 kvserver_backup_duration_seconds gauge How long the last good backup took.

@@ -11,6 +11,7 @@ from kvserver import errors, limits
 from kvserver.cluster.formation import Applicant
 from kvserver.cluster.policy import (
     DecisionKind,
+    HandoverDecision,
     HealingPolicy,
     HealingTimes,
     MemberDecision,
@@ -45,7 +46,7 @@ class Healer:
         self._clock = clock
         lapse_seconds = max(limits.HEALING_LAPSE_SECONDS, engine.settings.election_timeout_seconds)
         self._policy = HealingPolicy(engine.raft, HealingTimes(replace_after_seconds, lapse_seconds))
-        self._decisions = dict.fromkeys([*map(str, DecisionKind), "refuse", "resize"], 0)
+        self._decisions = dict.fromkeys([*map(str, DecisionKind), "refuse", "resize", "handover"], 0)
         self._led_at = clock.monotonic()
         self._logged: list[str] = []
         engine.register_call(leader_calls.ADMIT, self._answer_admit)
@@ -125,6 +126,8 @@ class Healer:
         decision = self._policy.decide()
         if isinstance(decision, MemberDecision):
             self._change_members(decision, self._go_on)
+        elif isinstance(decision, HandoverDecision):
+            self._hand_over(decision)
         elif decision is not None:
             self._change_settings(decision, self._go_on)
 
@@ -151,6 +154,16 @@ class Healer:
             done(error)
         else:
             self._policy.proposed()
+
+    def _hand_over(self, decision: HandoverDecision) -> None:
+        def handed(result: Result) -> None:
+            if isinstance(result, KvError):
+                log.debug("leadership was not handed over: %s", result)
+            else:
+                self._decisions["handover"] += 1
+                log.info("%s", decision.words)
+
+        self._engine.transfer_leadership(decision.target, handed)
 
     def _change_settings(self, decision: SettingsDecision, done: Done) -> None:
         raw = formats.encode_settings(decision.values, expected=decision.expected)

@@ -72,6 +72,17 @@ class SettingsDecision:
     expected: Mapping[str, str | None]
 
 
+@dataclass(frozen=True, slots=True)
+class HandoverDecision:
+    """The voter that is to lead from now on, and the words for the log."""
+
+    target: int
+    words: str
+
+
+Decision = MemberDecision | SettingsDecision | HandoverDecision
+
+
 def resizing(size: int) -> SettingsDecision:
     """Return the change that an operator's resize is.
 
@@ -110,6 +121,7 @@ class HealingPolicy:
         self._term = 0
         self._awaited_index = 0
         self._successor = 0
+        self._next_handover = 0.0
         self._replaced_at: dict[int, float] = {}
         self._asking_since: dict[int, float] = {}
 
@@ -204,7 +216,7 @@ class HealingPolicy:
 
     # -- healing --------------------------------------------------------------------------------------------------
 
-    def decide(self) -> MemberDecision | SettingsDecision | None:
+    def decide(self) -> Decision | None:
         """Return what to propose now, if anything."""
         if not self._may_decide:
             return None
@@ -214,16 +226,23 @@ class HealingPolicy:
             return self._shrink()
         return self._promote() or self._replace() or self._forget()
 
-    def _shrink(self) -> MemberDecision | SettingsDecision | None:
+    def _shrink(self) -> Decision | None:
         size = wanted_size(self._membership)
         if len(self._voters) <= size:
             return SettingsDecision({SHRINKING: None}, {SIZE: str(size)})
         is_present = self.contacts.is_present
-        others = [voter for voter in self._voters if voter.member_id != self._raft.id]
-        # The last by name, m10 after m9: those are the pods that a StatefulSet ends.
-        leaving = max(others, key=lambda voter: (not is_present(voter.member_id), len(voter.name), voter.name))
+        # The last by name leave, m10 after m9: those are the pods that a StatefulSet ends.
+        ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
+        leaving = ordered[-1]
         if not self._can_do_without(leaving):
             return None
+        if leaving.member_id == self._raft.id:
+            if self._now < self._next_handover:
+                return None
+            self._next_handover = self._now + self._times.well_seconds  # writes wait during each attempt
+            heir = next(filter(self._is_well, ordered))
+            words = f"handed leadership to {_named(heir)}: {_named(leaving)} is not among the {size} that stay voters"
+            return HandoverDecision(heir.member_id, words)
         words = f"removed {_named(leaving)}: the cluster was resized to {size}"
         return MemberDecision(DecisionKind.SHRINK, removal(leaving.member_id), words)
 

@@ -204,6 +204,17 @@ def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
     assert tended.voters == {1, 2, 3}
 
 
+def test_the_first_by_name_stay_voters_whoever_leads(tended: Tended) -> None:
+    last = tended.cluster.members[3]
+    tended.leader.engine.transfer_leadership(3, lambda result: None)
+    tended.wait(12)
+    assert last.engine.is_leader
+    tended.resize(1)
+    tended.wait(13)
+    assert tended.cluster.members[1].machine.conf_state.voters == (1,)
+    assert tended.healers[3].samples()["kvserver_cluster_decisions_total"]["handover",] == 1
+
+
 def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
     cluster = tended.cluster
     guard(cluster, tended.leader)

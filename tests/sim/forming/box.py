@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvserver.cluster.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Promise, Standing
-from kvserver.cluster.policy import HealingPolicy, MemberDecision, SettingsDecision
+from kvserver.cluster.policy import Decision, HandoverDecision, HealingPolicy, MemberDecision, SettingsDecision
 from kvserver.errors import Code, KvError, MemberNotFoundError
 from kvserver.node.core import formats
 from kvserver.node.core.membership import Membership
@@ -204,10 +204,15 @@ class Box:
         """Whether it runs now."""
         return self.wakes_at <= self.story.now
 
-    def propose(self, decision: MemberDecision | SettingsDecision | None) -> None:
+    def propose(self, decision: Decision | None) -> None:
         """Propose what was decided."""
         assert self.raft
         if decision is None:
+            return
+        if isinstance(decision, HandoverDecision):
+            self.story.count("handover", self.address, decision.words)
+            self.raft.transfer_leader(decision.target)
+            self.turn()
             return
         try:
             if isinstance(decision, SettingsDecision):

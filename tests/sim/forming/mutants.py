@@ -223,7 +223,7 @@ BUGS = (
         "majority was given away",
         HealingPolicy._shrink,
         "if not self._can_do_without(leaving):",
-        "if not (leaving := others[0]):",
+        "if not (leaving := next(one for one in ordered if one.member_id != self._raft.id)):",
         305,
     ),
 )

@@ -169,7 +169,8 @@ class Story:
     def _write(self) -> None:
         for leader in self._leaders():
             assert leader.raft
-            leader.raft.propose(b"write %d at %d" % (self.now, leader.id))
+            if not leader.raft.lead_transferee:
+                leader.raft.propose(b"write %d at %d" % (self.now, leader.id))
 
     # -- faults ---------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from tests.sim.forming.story import Story
 EVENTS = {
     *("promise void", "wipe right after a step", "relist", "wrong URL", "message repeated", "cut", "snapshot"),
     *("replace by namesake", "replace by spare", "came back after its removal", "name refused", "grow", "shrink"),
-    *("write acknowledged", "end: whole", "end: founding refused", "end: majority of disks lost"),
+    *("handover", "write acknowledged", "end: whole", "end: founding refused", "end: majority of disks lost"),
 }
 
 
