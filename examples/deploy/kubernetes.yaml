@@ -105,11 +105,11 @@ spec:
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
           # Not ready: no requests. Not alive: restarted. Without a majority a restart helps nobody, and /livez does not ask
-          # for one.
+          # for one. A member that starts answers nothing until it has found a majority, so it gets a day for that.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
-            failureThreshold: 60
+            failureThreshold: 17280
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5

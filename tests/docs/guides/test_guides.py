@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
 
 NOT_RUN = {"deploy-a-cluster#with-containers", "run-on-kubernetes"}
-"""They need an image registry and Kubernetes; ``tests/test_deployment.py`` checks their files."""
+"""They need Docker; ``tests/test_deployment.py`` checks their files."""
 
 
 def test_no_commands_are_left_out() -> None:
@@ -31,8 +31,9 @@ def test_no_commands_are_left_out() -> None:
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
-    source = "".join(file.read_text() for file in Path(__file__).parent.glob("*.py"))
-    assert printed - set(re.findall(r'follow\("(.*?)"\)', source)) == {INSTALL, *NOT_RUN}
+    files = [*Path(__file__).parent.glob("*.py"), DOCS.parent / "tests/foreign/stateful_set/steps.py"]
+    source = "".join(file.read_text() for file in files)
+    assert printed - set(re.findall(r'follow\("(.*?)"', source)) == {INSTALL, *NOT_RUN}
 
 
 def secure_cluster(reader: Reader) -> None:

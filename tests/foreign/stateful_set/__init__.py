@@ -1,0 +1,1 @@
+"""The StatefulSet of ``examples/deploy`` on a real node of Kubernetes."""
