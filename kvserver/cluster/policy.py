@@ -5,6 +5,8 @@
   need three.
 - An even number of voters gets one more, which leaves the quorum as it is. An odd number grows only with two ready
   spares, and shrinks only on an operator's order.
+- A member that has just stopped still looks well. So a change that relies on the others follows a *roll call*: an empty
+  entry, which all who look well have to acknowledge.
 - One change at a time. Each follows from the replicated state, so that the next leader finishes what this one began.
 
 The replicated settings that count here:
@@ -122,6 +124,8 @@ class HealingPolicy:
         self._awaited_index = 0
         self._successor = 0
         self._next_handover = 0.0
+        self._has_called_roll = False
+        self._matches: dict[int, int] = {}
         self._replaced_at: dict[int, float] = {}
         self._asking_since: dict[int, float] = {}
 
@@ -143,6 +147,7 @@ class HealingPolicy:
             self._asking_since = {}
         status = raft.status()
         self.contacts.observe(status, self._now)
+        self._matches = {one: progress.match for one, progress in status.progress.items()}
         members = [member for member in membership.members() if member.member_id in status.progress]
         self._voters = [member for member in members if not member.is_learner]
         self._spares = [member for member in members if member.is_learner]
@@ -220,6 +225,25 @@ class HealingPolicy:
         """Return what to propose now, if anything."""
         if not self._may_decide:
             return None
+        decision = self._due()
+        if not self._relies_on_others(decision):
+            self._has_called_roll = False
+            return decision
+        if not self._has_called_roll:
+            self._has_called_roll = True
+            return SettingsDecision({}, {})
+        if any(self._matches[one.member_id] < self._awaited_index for one in self._well_members()):
+            return None
+        self._has_called_roll = False
+        return decision
+
+    def _relies_on_others(self, decision: Decision | None) -> bool:
+        """Return whether a change could cost the majority. The promotion that fills a gap cannot, and is urgent."""
+        if not isinstance(decision, MemberDecision) or decision.kind is DecisionKind.FORGET:
+            return False
+        return decision.kind is not DecisionKind.PROMOTE or len(self._voters) % 2 == 1
+
+    def _due(self) -> Decision | None:
         if SIZE not in self._membership.settings:
             return SettingsDecision({SIZE: str(len(self._voters))}, {SIZE: None})
         if SHRINKING in self._membership.settings:
@@ -321,6 +345,9 @@ class HealingPolicy:
 
     def _count_well(self, members: Iterable[Member]) -> int:
         return sum(map(self._is_well, members))
+
+    def _well_members(self) -> list[Member]:
+        return list(filter(self._is_well, self._voters + self._spares))
 
     def _ready(self) -> list[Member]:
         return [spare for spare in self._spares if self._is_well(spare)]

@@ -204,6 +204,32 @@ def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
     assert tended.voters == {1, 2, 3}
 
 
+def test_a_resize_does_not_count_on_a_voter_that_was_stopped_just_before(tended: Tended) -> None:
+    tended.leader.engine.transfer_leadership(1, lambda result: None)
+    tended.wait(12)
+    tended.leader = tended.follower = tended.cluster.members[1]
+    tended.cluster.isolate(2)
+    tended.resize(1)
+    tended.wait(5)
+    assert tended.voters == {1}
+
+
+@pytest.mark.parametrize("is_resized_first", [False, True])
+def test_a_cluster_does_not_grow_onto_a_spare_that_was_stopped_just_before(
+    tended: Tended, is_resized_first: bool
+) -> None:
+    tended.join(spare(4))
+    tended.join(spare(5))
+    if is_resized_first:
+        tended.resize(5)
+    tended.wait(9 if is_resized_first else 12)
+    tended.cluster.isolate(4)
+    if not is_resized_first:
+        tended.resize(5)
+    tended.wait(5)
+    assert tended.voters == {1, 2, 3}
+
+
 def test_the_first_by_name_stay_voters_whoever_leads(tended: Tended) -> None:
     last = tended.cluster.members[3]
     tended.leader.engine.transfer_leadership(3, lambda result: None)

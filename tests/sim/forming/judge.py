@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from kvserver.cluster.formation import Charter
 from kvserver.cluster.policy import SHRINKING, SIZE, MemberDecision
+from kvserver.node.core import formats
 from kvserver.node.core.membership import Member
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.raft import ConfChangeType, Entry
@@ -117,6 +118,10 @@ class Judge:
         after = voters ^ {single.node_id}
         if len(after) % 2 == 0:  # the step to an odd number never makes the quorum harder to reach
             demand(2 * sum(self._was_heard(leader, one) for one in after) > len(after), "the majority was given away")
+            log, progress = self.records[leader.volume.cluster_id].log[: raft.applied_index], raft.status().progress
+            ordered_at = max(entry.index for entry in log if entry.type or entry.data.startswith(formats.SETTINGS))
+            answered = sum(progress[one].match >= ordered_at for one in after)
+            demand(2 * answered > len(after), "relied on members that have not answered since the last order")
 
     def _replaces(self, leader: Box, voter: Member) -> None:
         story, members = self._story, leader.membership.members()

@@ -24,7 +24,7 @@ class Story:
         self.now = 0
         self.counts: Counter[str] = Counter()
         self.times = HealingTimes(
-            rng.choice((0, 5, 5, 5)),
+            rng.choice((0, 4, 4, 9)),
             lapse_seconds=2,
             namesake_seconds=3,
             well_seconds=1.5,
