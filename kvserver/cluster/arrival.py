@@ -26,7 +26,7 @@ from kvserver.cluster.authorities import (
     new_authorities,
     only,
 )
-from kvserver.cluster.channel import Answerer, Json, call
+from kvserver.cluster.channel import Answerer, Json, UnknownTokenError, call
 from kvserver.cluster.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Promise, Standing
 from kvserver.cluster.home import Home, MachineRecord
 from kvserver.cluster.restoring import Beginning, beginning_of
@@ -40,7 +40,7 @@ from kvserver.web.listener import Listener
 log = logging.getLogger(__name__)
 
 
-async def _ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[str]]:
+async def _ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
     """Return how the machines stand that answer, by URL, and why the others do not."""
     failures = []
 
@@ -48,11 +48,15 @@ async def _ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[st
         try:
             return await call(url, token, {"ask": "standing"}, limits.JOIN_CONNECT_SECONDS)
         except KvError as error:
-            failures.append(error.message)
+            failures.append(error)
             return None
 
     answers = await asyncio.gather(*map(ask, urls))
     return {url: answer for url, answer in zip(urls, answers, strict=True) if answer}, failures
+
+
+def _is_member(answer: Json) -> bool:
+    return bool(answer["standing"] and Standing.from_fields(answer["standing"]).cluster_id)
 
 
 class Arrival:
@@ -69,7 +73,7 @@ class Arrival:
         self._rng = rng
         self._token = JoinToken.read(config.token_file)
         self._formation: Formation | None = None
-        self._failures: list[str] = []
+        self._failures: list[KvError] = []
         """Why addresses did not answer in this round."""
 
     async def run(self) -> None:
@@ -100,11 +104,14 @@ class Arrival:
                 reason = error.message
             if not reason:
                 continue
+            failures = [error.message for error in self._failures]
+            if refusals := sorted(one.message for one in self._failures if isinstance(one, UnknownTokenError)):
+                reason = f"{refusals[0]}; {reason}"
             if self._clock.monotonic() - warned_at > limits.WAITING_NEWS_SECONDS:
                 warned_at = self._clock.monotonic()
-                log.warning("no cluster yet: %s", reason, extra={"failures": self._failures})
+                log.warning("no cluster yet: %s", reason, extra={"failures": failures})
             elif reason != told:
-                log.info("no cluster yet: %s", reason, extra={"failures": self._failures})
+                log.info("no cluster yet: %s", reason, extra={"failures": failures})
             pause = min(1.5 * pause, limits.JOIN_PAUSE_SECONDS_MAX) if reason == told else limits.JOIN_PAUSE_SECONDS_MIN
             told = reason
             await asyncio.sleep(pause)
@@ -132,6 +139,10 @@ class Arrival:
         formation = self._formation
         machine = formation.standing().machine
         answers, self._failures = await _ask_standings(formation.whom_to_ask(urls), self._token)
+        if not (beginning.is_restore or any(map(_is_member, answers.values()))):
+            # The cluster that removed this machine may live on without any machine of --join.
+            others, _ = await _ask_standings([url for url in home.former_others() if url not in urls], self._token)
+            answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
         standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
         step = formation.decide(urls, standings, self._hindrance(beginning))
         if isinstance(step, Promise):

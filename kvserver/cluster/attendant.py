@@ -79,8 +79,8 @@ class Attendant:
         elif not home.record.cluster_id:
             raise ConfigError(
                 f"--data-dir={given.data_path} has no cluster that machines can join, and {given.wal_path} holds a "
-                "log. To keep that data, start as before without --join and run 'kvserver token create --data-dir "
-                f"{given.data_path}'; to join another cluster, use empty directories"
+                "log. To keep that data, start as before without --join and, if the cluster has no token yet, run "
+                f"'kvserver token create --data-dir {given.data_path}'; to join another cluster, use empty directories"
             )
         elif given.force_new_cluster and not (home.path / FORCED).exists():
             await self._refuse_beside_leader()
@@ -138,10 +138,13 @@ class Attendant:
         ledger = TrustLedger(engine)
         signer = Signer(engine, home, ledger)
         healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
+        healer.on_promoted = signer.share_keys
         metrics.add_source(healer.samples)
         self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
         upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed)
         upkeep.offer_admin_env()
+        upkeep.note_first_token()
+        engine.machine.settings_listeners.append(upkeep.note_first_token)
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
         self._tasks = [asyncio.create_task(healer.run()), asyncio.create_task(upkeep.run())]
         for task in self._tasks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 
 from kvserver import errors, limits
@@ -16,6 +16,7 @@ from kvserver.cluster.policy import (
     HealingTimes,
     MemberDecision,
     SettingsDecision,
+    is_successor,
     resizing,
     wanted_size,
 )
@@ -39,6 +40,9 @@ class Healer:
         engine: the member.
         clock: monotonic time.
         replace_after_seconds: the silence after which a spare takes a voter's place; 0 for never.
+
+    Attributes:
+        on_promoted: called with the id of each spare that this member has made a voter, before the next change.
     """
 
     def __init__(self, engine: Engine, clock: Clock, *, replace_after_seconds: float) -> None:
@@ -49,6 +53,8 @@ class Healer:
         self._decisions = dict.fromkeys([*map(str, DecisionKind), "refuse", "resize", "handover"], 0)
         self._led_at = clock.monotonic()
         self._logged: list[str] = []
+        self.on_promoted: Callable[[int], None] = lambda member_id: None
+        engine.is_successor = lambda: is_successor(engine.machine.membership, engine.member_id)
         engine.register_call(leader_calls.ADMIT, self._answer_admit)
         engine.register_call(leader_calls.REPORT, lambda payload, done: done(self.report().SerializeToString()))
         engine.register_call(leader_calls.RESIZE, self._answer_resize)
@@ -143,6 +149,8 @@ class Healer:
             if not isinstance(result, KvError):
                 self._decisions[decision.kind] += 1
                 log.info("%s", decision.words)
+                if decision.kind is DecisionKind.PROMOTE:
+                    self.on_promoted(decision.change.changes[0].node_id)
             done(result)
 
         try:

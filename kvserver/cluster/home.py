@@ -5,6 +5,7 @@
     member/cluster/machine.json      :class:`MachineRecord`
     member/cluster/*.crt, .key, .crl as ``--cert-dir`` wants them; the authorities' keys on voters only
     member/cluster/operator.*        where and how commands on this machine reach the server
+    member/cluster/others.urls       where the other members were last, to find them again after a removal
     member/cluster/restore/          what ``kvserver restore`` left for the next founding
     replaced-<member id>/            what was ``member`` when the machine was removed from its cluster
 
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 _RECORD = "machine.json"
 _OPERATOR_TOKEN = "operator.token"
 OPERATOR_URL = "operator.url"
+_OTHERS = "others.urls"
 _ASIDE = "replaced-"
 
 
@@ -178,6 +180,17 @@ class Home:
     def was_member(self) -> bool:
         """Return whether data was put aside here."""
         return any(self.data_path.glob(f"{_ASIDE}*"))
+
+    def note_others(self, urls: Sequence[str]) -> None:
+        """Keep the peer URLs of the other members."""
+        text = "\n".join(urls)
+        if self.read(_OTHERS).get(_OTHERS, "") != text:
+            self.write({_OTHERS: text})
+
+    def former_others(self) -> list[str]:
+        """Return the peer URLs of the others in the data that was put aside last; none if there is none."""
+        files = sorted(self.data_path.glob(f"{_ASIDE}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
+        return files[-1].read_text().split() if files else []
 
     def put_aside(self, wal_path: Path) -> None:
         """Keep the data of a removed member under another name. After a crash it goes on where it was."""

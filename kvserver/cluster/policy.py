@@ -104,6 +104,16 @@ def wanted_size(membership: Membership) -> int:
     return int(membership.settings.get(SIZE, 0)) or sum(not member.is_learner for member in membership.members())
 
 
+def is_successor(membership: Membership, member_id: int) -> bool:
+    """Return whether a member is a spare that a gap among the voters waits for: that of its former self, for one."""
+    own, members = membership.get(member_id), membership.members()
+    if not (own and own.is_learner and membership.settings):
+        return False
+    voters = [member.name for member in members if not member.is_learner]
+    can_grow = len(voters) + 2 <= min(wanted_size(membership), len(members))
+    return own.name in voters or len(voters) % 2 == 0 or can_grow
+
+
 class HealingPolicy:
     """The decisions of one member, which makes them while it leads. Each question follows an :meth:`observe`.
 
@@ -315,6 +325,10 @@ class HealingPolicy:
     def waiting(self) -> list[str]:
         """Return what the cluster waits for, as its leader sees it: sentences that stay the same while it does."""
         reasons = [f"{_named(voter)} is silent: {self._prospect(voter)}" for voter in self._silent(self._voters)]
+        for voter in self._voters:
+            if self._is_well(voter) and (twin := self._namesake(voter)) and twin.is_learner:
+                places = " and ".join(",".join(one.peer_urls) for one in (voter, twin))
+                reasons.append(f"two machines run as {voter.name}, at {places}: stop one, or give it another --name")
         count, size = len(self._voters), wanted_size(self._membership)
         if SHRINKING in self._membership.settings and count > size:
             reasons.append(f"{count} voters become {size}, as soon as enough of those that stay have kept up")

@@ -80,12 +80,12 @@ class Registrar:
         record = self._home.record
         while record.first_token and record.promise and not (self._ledger.has_begun or self._engine.is_stopped):
             try:
-                await self._catch_up()
+                await self.catch_up()
             except KvError as error:
                 log.info("the cluster's first settings are not stored yet: %s", error)
                 await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
 
-    async def _catch_up(self) -> None:
+    async def catch_up(self) -> None:
         """Return when the settings here are current; in a new cluster, write the first ones."""
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
@@ -105,8 +105,12 @@ class Registrar:
         """Return the answer to a request of somebody who has proved a token; raise ``KvError`` to refuse."""
         ask = request["ask"]
         if token == self._operator:
-            if ask != "save authorities" or not self._engine.is_leaderless:  # the last member can still save them
-                await self._catch_up()
+            try:
+                await self.catch_up()
+            except KvError as error:
+                if ask != "save authorities":
+                    raise
+                log.info("saves the authorities as this member knows them: %s", error)  # it may be the last one
             return await self._commands[ask](request)
         if ask == "standing":
             return self._standing(host)
@@ -120,7 +124,7 @@ class Registrar:
         signing = SigningRequest(**request["signing"]) if request["signing"] else None
         if ask == "return" and signing is None:
             return {}
-        await self._catch_up()
+        await self.catch_up()
         if token not in self._ledger.tokens():
             raise KvError("the token was revoked", Code.UNAUTHENTICATED)
         if signing is not None:
@@ -212,7 +216,7 @@ class Registrar:
     async def _save_authorities(self, request: Json) -> Json:
         self._signer.check_signs()
         if not self._home.has_keys():
-            raise KvError("this member does not have the authorities' keys; run the command on a voter")
+            raise KvError("this member does not have the authorities' keys; run the command on a voter that has")
         issued = "".join(f"{holder} {serial:x}\n" for serial, holder, _ in self._ledger.issued())
         return {"files": {**self._ledger.authorities(), ISSUED: issued}}
 

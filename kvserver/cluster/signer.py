@@ -1,7 +1,7 @@
 """The cluster as a certificate authority: any member may be asked, and those without the keys ask the leader.
 
-A spare that has become a voter asks the other voters for the keys. They come in a call of their own to its address, not
-as the answer, so nobody gets them by naming a voter's id.
+The leader sends the keys to a spare that it has promoted, and a voter that lacks them asks the others. They come in a
+call of their own to its address, not as the answer, so nobody gets them by naming a voter's id.
 """
 
 from __future__ import annotations
@@ -86,6 +86,11 @@ class Signer:
         if engine.member_id in voters and not self._home.has_keys():
             for voter in voters - {engine.member_id}:
                 engine.transport.call(voter, leader_calls.WANT_KEYS, orjson.dumps({"id": engine.member_id}), _note)
+
+    def share_keys(self, member_id: int) -> None:
+        """Send the keys to a new voter, if this member has them: its disk may be the only one that does."""
+        if self._ledger.authorities() and self._home.has_keys():
+            _answer(self._send_keys, orjson.dumps({"id": member_id}), _note)
 
     async def _sign(self, order: Json) -> PemFiles:
         self.check_signs()

@@ -126,24 +126,42 @@ class Upkeep:
             await self._keep_certificates()
         return {self._token_trouble(), self._revocation_trouble()} - {""}
 
+    def note_first_token(self) -> None:
+        """Give a member that began by a list its record as soon as there is a token: its next start may use that."""
+        if self.ledger.has_begun and not self.home.record.cluster_id:
+            try:
+                self.home.save(self._listed_record())
+            except OSError as error:
+                _warn(str(error))
+
+    def _listed_record(self) -> MachineRecord:
+        """Return the record with which a member that began by a list can go on with ``--join``."""
+        config, engine = self.config, self.engine
+        own = engine.machine.membership.get(engine.member_id)
+        if own is None:
+            return self.home.record
+        return MachineRecord(
+            engine.member_id,
+            cluster_id=engine.machine.headers.cluster_id,
+            name=config.name,
+            peer_urls=own.peer_urls,
+            has_plain_clients=addresses.are_plain((*own.peer_urls, *config.listen_client_urls)),
+        )
+
     async def _keep_record(self) -> None:
-        """Tell the cluster of a new address. A member that began by a list gets a record, to go on with ``--join``."""
+        """Keep the record and the addresses of the others current, and tell the cluster of a new address."""
         config, engine, record = self.config, self.engine, self.home.record
         peer_urls = config.initial_advertise_peer_urls
         if self.given.join:
             if peer_urls != record.peer_urls:
                 await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
             record = replace(record, first_token="", peer_urls=peer_urls)
-        elif own := engine.machine.membership.get(engine.member_id):
-            record = MachineRecord(
-                engine.member_id,
-                cluster_id=engine.machine.headers.cluster_id,
-                name=config.name,
-                peer_urls=own.peer_urls,
-                has_plain_clients=addresses.are_plain((*own.peer_urls, *config.listen_client_urls)),
-            )
+        else:
+            record = self._listed_record()
         if record != self.home.record:
             self.home.save(record)
+        others = (one for one in engine.machine.membership.members() if one.member_id != engine.member_id)
+        self.home.note_others([url for member in others for url in member.peer_urls])
 
     async def _keep_certificates(self) -> None:
         home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()

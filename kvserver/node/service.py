@@ -610,10 +610,8 @@ class NodeService:
 
     @property
     def is_successor(self) -> bool:
-        """Whether this member is a spare that a gap among the voters waits for: that of its former self, for one."""
-        members = self._machine.membership.members()
-        voters = [member.name for member in members if not member.is_learner]
-        return self._engine.is_learner and not self.is_learner and (self.name in voters or len(voters) % 2 == 0)
+        """Whether this member is a spare that a gap among the voters waits for."""
+        return self._engine.is_successor()
 
     def _members_changed(self) -> None:
         member = self._machine.membership.get(self.member_id)

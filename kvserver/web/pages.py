@@ -110,7 +110,7 @@ class Pages:
     def _learner(self) -> str:
         # Who restarts or drains one ready machine after the other would take a second vote away.
         if self._node.is_successor:
-            return "this member is to take a voter's place, and does not vote yet"
+            return "this member is to take a place among the voters, and does not vote yet"
         return "not supported for learner" if self._node.is_learner else ""
 
     def _corruption(self) -> str:

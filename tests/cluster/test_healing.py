@@ -57,7 +57,9 @@ class Tended:
     def join(self, applicant: Applicant) -> Shell:
         assert self.apply(applicant) == b""
         self.cluster.changes = {"name": applicant.name}
-        return self.cluster.start(applicant.id)
+        shell = self.cluster.start(applicant.id)
+        self._healer(shell)  # it never leads, but says whether the member is a successor
+        return shell
 
     def namesake(self) -> Applicant:
         member = self.leader.machine.membership.get(self.victim.member_id)
@@ -137,6 +139,30 @@ def test_a_spare_is_not_ready_while_a_removed_voter_has_left_a_gap(tended: Tende
     assert successor.service.is_successor
     tended.wait(3)
     assert not successor.service.is_successor
+
+
+def test_spares_are_not_ready_while_the_cluster_can_grow_by_them(tended: Tended) -> None:
+    tended.resize(5)
+    first = tended.join(spare(4))
+    tended.wait(1)
+    assert not first.service.is_successor, "alone it would wait for ever"
+    second = tended.join(spare(5))
+    tended.wait(9)
+    assert (first.service.is_successor, second.service.is_successor) == (True, True)
+    tended.wait(3)
+    assert (first.service.is_successor, second.service.is_successor) == (False, False)
+
+
+def test_a_voter_that_returns_beside_its_successor_is_told(tended: Tended) -> None:
+    new = Applicant(9, tended.namesake().name, ("http://127.0.0.1:9",))
+    tended.cluster.isolate(tended.victim.member_id)
+    tended.wait(10)
+    tended.join(new)
+    tended.cluster.heal()
+    tended.wait(15)
+    assert tended.voters == {1, 2, 3}
+    [reason] = tended.report().waiting
+    assert f"two machines run as {new.name}, at http://127.0.0.1:3 and http://127.0.0.1:9" in reason
 
 
 def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:

@@ -94,6 +94,7 @@ class Engine:
         on_turn_wanted: asks the shell for a turn; called once until the turn has ended.
         turn_wanted: whether something came in since the last :meth:`ready`.
         on_members: called when the members have changed, and once at the start.
+        is_successor: says whether this member is about to become a voter; a cluster that heals itself knows.
         leader: who leads, and who wants to know that nobody does.
         is_alone: whether the cluster has no other member, so that clients alone learn what this member does.
         reads_are_local: whether a read of the local state is linearizable at this moment.
@@ -114,6 +115,7 @@ class Engine:
         self.member_id = member_id
         self.transport: Transport = Alone()
         self.on_members: Callable[[], None] = lambda: None
+        self.is_successor: Callable[[], bool] = lambda: False
         self.on_turn_wanted: Callable[[], None] = lambda: None
         self.turn_wanted = False
         self._in_turn = False

@@ -41,7 +41,7 @@ def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
         return
     was_forced = FORCED in fs.listdir(str(folder))
     if was_forced and config.force_new_cluster:
-        log.warning("--force-new-cluster is ignored: it counts again only after a start without it")
+        log.warning("--force-new-cluster is ignored: to force again, start once without it, and then with it")
         yield replace(config, force_new_cluster=False)
         return
     yield config

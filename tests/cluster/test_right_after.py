@@ -1,0 +1,97 @@
+"""The next step comes at once, as in a script: nothing that it needs may be left to a member's next look around."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kvserver import limits
+from kvserver.cluster import healing
+from kvserver.cluster.channel import call
+from kvserver.cluster.home import Home
+from kvserver.cluster.policy import HealingTimes
+from kvserver.cluster.tokens import JoinToken
+from kvserver.config import Config
+from kvserver.node.service import outcome
+from kvserver.proto.healing_pb2 import ResizeRequest
+from kvserver.server import Server
+from tests.cluster.machines import JoiningProcess, Machines
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture(autouse=True)
+def quick_healing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(healing, "HealingTimes", partial(HealingTimes, well_seconds=0.2))
+
+
+@pytest.fixture
+def no_upkeep(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600.0)
+
+
+@asynccontextmanager
+async def serving(machines: Iterable[JoiningProcess]) -> AsyncIterator[list[Server]]:
+    servers = [Server(machine.config()) for machine in machines]
+    try:
+        await asyncio.gather(*(server.start() for server in servers))
+        yield servers
+    finally:
+        await asyncio.gather(*(server.stop() for server in servers))
+
+
+async def command(machine: JoiningProcess, ask: str, **fields: object) -> dict[str, object]:
+    home = Home(machine.data_dir)
+    return await call((home.path / "operator.url").read_text(), home.operator_token(), {"ask": ask, **fields})
+
+
+@pytest.mark.usefixtures("no_upkeep")
+async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        spares = [machines.add("m2"), machines.add("m3")]
+        async with serving([machines["m1"]]) as (first,), serving(spares):
+            assert not any(Home(spare.data_dir).has_keys() for spare in spares)
+            await outcome(first.service.resize, ResizeRequest(size=3))
+            await eventually(lambda: all(Home(spare.data_dir).has_keys() for spare in spares))
+
+
+@pytest.mark.usefixtures("no_upkeep")
+async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        (m1,) = machines
+        urls = (f"http://{m1.peer_address}",)
+        listed = Config(name="m1", data_dir=str(m1.data_dir), listen_client_urls=(m1.client_url,))
+        async with Server(replace(listed, listen_peer_urls=urls, initial_advertise_peer_urls=urls)) as server:
+            verifier = JoinToken.read(machines.token_file).verifier().encode()
+            request = {"ask": "add token", "verifier": verifier, "alone": False}
+            await call(urls[0], Home(m1.data_dir).operator_token(), request)
+            member_id = server.service.member_id
+        async with serving(machines) as (server,):
+            assert server.service.member_id == member_id
+
+
+async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader(tmp_path: Path) -> None:
+    with Machines(tmp_path, start=False) as machines:
+        async with serving(machines) as servers:
+            await asyncio.gather(*(server.stop() for server in servers[1:]))
+            assert "members-ca.crt" in (await command(machines["m1"], "save authorities"))["files"]
+
+
+async def test_a_removed_machine_finds_a_cluster_that_has_no_member_in_its_list(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        listed, others = machines["m1"], [machines.add("a1"), machines.add("a2")]
+        async with serving([listed]) as (first,), serving(others) as (staying, _):
+            former = first.service.member_id
+            await outcome(first.service.resize, ResizeRequest(size=3))
+            await eventually(lambda: all(Home(other.data_dir).has_keys() for other in others))
+            await eventually((listed.home / "others.urls").exists)
+            await outcome(staying.service.resize, ResizeRequest(size=1))
+            await eventually(lambda: first.service.member_id != former)
+            assert first.service.cluster_id == staying.service.cluster_id
