@@ -78,10 +78,15 @@ def member_config(config: Config, home: Home) -> Config:
     """Return the configuration with which a machine that has a cluster runs.
 
     Raises:
-        ConfigError: the cluster signs no certificates, and the flags name none.
+        ConfigError: the machine has no certificates from its cluster, and the flags name none.
     """
     record = home.record
     is_plain = are_plain(record.peer_urls)
+    if not (is_plain or config.has_own_peer_certificate or home.has_keys() or (home.path / "member.crt").exists()):
+        raise ConfigError(
+            "this machine has no certificates from its cluster yet: start it with its own ones, as before, until "
+            f"{home.path / 'member.crt'} is there. A cluster signs some after 'kvserver cert restore DIR'"
+        )
     peer_urls = with_scheme(given_peer_urls(config) or record.peer_urls, secure=not is_plain)
     host = address_of(peer_urls[0]).host
     peers, clients = config.listen_peer_urls, config.listen_client_urls

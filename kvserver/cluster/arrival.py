@@ -129,7 +129,8 @@ class Arrival:
         urls = await addresses.join_urls(config)
         size = founders_expected(config)
         if self._formation is None:
-            peer_urls = addresses.with_scheme(addresses.given_peer_urls(config) or await self._find(urls), secure=True)
+            peer_urls = addresses.given_peer_urls(config) or self._find(await self._ask(urls, beginning))
+            peer_urls = addresses.with_scheme(peer_urls, secure=True)
             if not peer_urls:
                 return "this machine does not find itself at an address of --join, and no member of a cluster either"
             machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
@@ -138,11 +139,7 @@ class Arrival:
             )
         formation = self._formation
         machine = formation.standing().machine
-        answers, self._failures = await _ask_standings(formation.whom_to_ask(urls), self._token)
-        if not (beginning.is_restore or any(map(_is_member, answers.values()))):
-            # The cluster that removed this machine may live on without any machine of --join.
-            others, _ = await _ask_standings([url for url in home.former_others() if url not in urls], self._token)
-            answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
+        answers = await self._ask(formation.whom_to_ask(urls), beginning)
         standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
         step = formation.decide(urls, standings, self._hindrance(beginning))
         if isinstance(step, Promise):
@@ -178,13 +175,22 @@ class Arrival:
             return Hindrance.FORMER_MEMBER
         return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
 
-    async def _find(self, urls: Sequence[str]) -> list[str]:
-        """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
+    async def _ask(self, urls: Sequence[str], beginning: Beginning) -> dict[str, Json]:
+        """Return the answers by URL; if no member is among them, also those of members that this machine knew."""
         answers, self._failures = await _ask_standings(urls, self._token)
+        if not (beginning.is_restore or any(map(_is_member, answers.values()))):
+            # The cluster that removed this machine may live on without any machine of --join.
+            former = [url for url in self._home.former_others(self._config.join) if url not in urls]
+            others, _ = await _ask_standings(former, self._token)
+            answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
+        return answers
+
+    def _find(self, answers: dict[str, Json]) -> tuple[str, ...]:
+        """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
         own = [url for url, answer in answers.items() if answer["id"] == self._home.record.id]
         listen_url = self._config.listen_peer_urls[0]
         seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
-        return (own or seen)[:1]
+        return tuple((own or seen)[:1])
 
     async def _answer(self, request: Json, token: Verifier, host: str) -> Json:
         record = self._home.record

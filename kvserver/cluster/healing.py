@@ -16,7 +16,6 @@ from kvserver.cluster.policy import (
     HealingTimes,
     MemberDecision,
     SettingsDecision,
-    is_successor,
     resizing,
     wanted_size,
 )
@@ -54,7 +53,7 @@ class Healer:
         self._led_at = clock.monotonic()
         self._logged: list[str] = []
         self.on_promoted: Callable[[int], None] = lambda member_id: None
-        engine.is_successor = lambda: is_successor(engine.machine.membership, engine.member_id)
+        engine.is_successor = self._is_successor
         engine.register_call(leader_calls.ADMIT, self._answer_admit)
         engine.register_call(leader_calls.REPORT, lambda payload, done: done(self.report().SerializeToString()))
         engine.register_call(leader_calls.RESIZE, self._answer_resize)
@@ -108,6 +107,10 @@ class Healer:
             "kvserver_cluster_silent_seconds": {(f"{one:x}",): value for one, value in report.silent_seconds.items()},
             "kvserver_cluster_decisions_total": {(kind,): count for kind, count in self._decisions.items()},
         }
+
+    def _is_successor(self) -> bool:
+        self._observe()
+        return self._policy.is_successor()
 
     def _observe(self) -> None:
         now = self._clock.monotonic()

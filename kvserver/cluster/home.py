@@ -5,7 +5,7 @@
     member/cluster/machine.json      :class:`MachineRecord`
     member/cluster/*.crt, .key, .crl as ``--cert-dir`` wants them; the authorities' keys on voters only
     member/cluster/operator.*        where and how commands on this machine reach the server
-    member/cluster/others.urls       where the other members were last, to find them again after a removal
+    member/cluster/others.urls       its --join, then where the other members were, to find them after a removal
     member/cluster/restore/          what ``kvserver restore`` left for the next founding
     replaced-<member id>/            what was ``member`` when the machine was removed from its cluster
 
@@ -181,16 +181,17 @@ class Home:
         """Return whether data was put aside here."""
         return any(self.data_path.glob(f"{_ASIDE}*"))
 
-    def note_others(self, urls: Sequence[str]) -> None:
-        """Keep the peer URLs of the other members."""
-        text = "\n".join(urls)
+    def note_others(self, join: Sequence[str], urls: Sequence[str]) -> None:
+        """Keep the peer URLs of the other members, and the ``--join`` that has led to them."""
+        text = "\n".join([",".join(join), *urls])
         if self.read(_OTHERS).get(_OTHERS, "") != text:
             self.write({_OTHERS: text})
 
-    def former_others(self) -> list[str]:
-        """Return the peer URLs of the others in the data that was put aside last; none if there is none."""
+    def former_others(self, join: Sequence[str]) -> list[str]:
+        """Return the peer URLs of the others in the data that was put aside last, if ``--join`` is still the same."""
         files = sorted(self.data_path.glob(f"{_ASIDE}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
-        return files[-1].read_text().split() if files else []
+        listed, *urls = (files[-1].read_text() if files else "").split("\n")
+        return urls if listed == ",".join(join) else []
 
     def put_aside(self, wal_path: Path) -> None:
         """Keep the data of a removed member under another name. After a crash it goes on where it was."""

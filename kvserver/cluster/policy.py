@@ -104,16 +104,6 @@ def wanted_size(membership: Membership) -> int:
     return int(membership.settings.get(SIZE, 0)) or sum(not member.is_learner for member in membership.members())
 
 
-def is_successor(membership: Membership, member_id: int) -> bool:
-    """Return whether a member is a spare that a gap among the voters waits for: that of its former self, for one."""
-    own, members = membership.get(member_id), membership.members()
-    if not (own and own.is_learner and membership.settings):
-        return False
-    voters = [member.name for member in members if not member.is_learner]
-    can_grow = len(voters) + 2 <= min(wanted_size(membership), len(members))
-    return own.name in voters or len(voters) % 2 == 0 or can_grow
-
-
 class HealingPolicy:
     """The decisions of one member, which makes them while it leads. Each question follows an :meth:`observe`.
 
@@ -134,6 +124,7 @@ class HealingPolicy:
         self._awaited_index = 0
         self._successor = 0
         self._next_handover = 0.0
+        self._could_not_grow_at = 0.0
         self._has_called_roll = False
         self._matches: dict[int, int] = {}
         self._replaced_at: dict[int, float] = {}
@@ -148,6 +139,8 @@ class HealingPolicy:
         self._replaced_at = {
             one: self._replaced_at.get(one, self._now) for one in self._noted() if membership.is_removed(one)
         }
+        if not self._can_grow():
+            self._could_not_grow_at = self._now
         raft = self._raft
         if not raft.is_leader:
             return
@@ -267,18 +260,20 @@ class HealingPolicy:
         is_present = self.contacts.is_present
         # The last by name leave, m10 after m9: those are the pods that a StatefulSet ends.
         ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
+        if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
+            return self._hand_over(ordered[:size])  # first, since the heir begins its waits anew
         leaving = ordered[-1]
         if not self._can_do_without(leaving):
             return None
-        if leaving.member_id == self._raft.id:
-            if self._now < self._next_handover:
-                return None
-            self._next_handover = self._now + self._times.well_seconds  # writes wait during each attempt
-            heir = next(filter(self._is_well, ordered))
-            words = f"handed leadership to {_named(heir)}: {_named(leaving)} is not among the {size} that stay voters"
-            return HandoverDecision(heir.member_id, words)
         words = f"removed {_named(leaving)}: the cluster was resized to {size}"
         return MemberDecision(DecisionKind.SHRINK, removal(leaving.member_id), words)
+
+    def _hand_over(self, staying: list[Member]) -> HandoverDecision | None:
+        heir = next(filter(self._is_well, staying), None)
+        if heir is None or self._now < self._next_handover:
+            return None
+        self._next_handover = self._now + self._times.well_seconds  # writes wait during each attempt
+        return HandoverDecision(heir.member_id, f"handed leadership to {_named(heir)}, which stays a voter")
 
     def _promote(self) -> MemberDecision | None:
         ready, count = self._ready(), len(self._voters)
@@ -332,6 +327,10 @@ class HealingPolicy:
         count, size = len(self._voters), wanted_size(self._membership)
         if SHRINKING in self._membership.settings and count > size:
             reasons.append(f"{count} voters become {size}, as soon as enough of those that stay have kept up")
+        elif count > size and count % 2 == 0:
+            reasons.append(
+                f"{count} machines vote, an even number: run 'kvctl cluster resize {size}', or start a spare"
+            )
         elif count < size:
             lacking = size - count - len(self._spares) + len(self._silent(self._spares))
             need = f"start {lacking} more with --join" if lacking > 0 else "spares are promoted when all have kept up"
@@ -353,6 +352,24 @@ class HealingPolicy:
         return f"a spare that has kept up takes its place after {times.replace_after_seconds:g} s of silence"
 
     # -- what is so -----------------------------------------------------------------------------------------------
+
+    def is_successor(self) -> bool:
+        """Return whether this member is a spare that a gap among the voters waits for: that of its former self, say.
+
+        A spare cannot see whether the others have kept up, so it expects the cluster to grow only for a while.
+        """
+        own = self._membership.get(self._raft.id)
+        if not (own and own.is_learner and self._membership.settings):
+            return False
+        voters = [member.name for member in self._membership.members() if not member.is_learner]
+        is_growing = self._can_grow() and self._now - self._could_not_grow_at < 3 * self._times.well_seconds
+        return own.name in voters or len(voters) % 2 == 0 or is_growing
+
+    def _can_grow(self) -> bool:
+        """Return whether two more voters are wanted, and there are spares for them."""
+        members = self._membership.members()
+        voters = sum(not member.is_learner for member in members)
+        return voters + 2 <= min(wanted_size(self._membership), len(members))
 
     def _is_well(self, member: Member) -> bool:
         return self.contacts.well_seconds(member.member_id) >= self._times.well_seconds

@@ -161,7 +161,7 @@ class Upkeep:
         if record != self.home.record:
             self.home.save(record)
         others = (one for one in engine.machine.membership.members() if one.member_id != engine.member_id)
-        self.home.note_others([url for member in others for url in member.peer_urls])
+        self.home.note_others(self.given.join, [url for member in others for url in member.peer_urls])
 
     async def _keep_certificates(self) -> None:
         home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()

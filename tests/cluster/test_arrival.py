@@ -80,6 +80,13 @@ def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: P
     assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
 
 
+def test_a_member_of_a_secured_list_needs_its_own_certificates_until_it_has_the_cluster_s(tmp_path: Path) -> None:
+    files = home.Home(tmp_path)
+    files.record = home.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
+    with pytest.raises(ConfigError, match="start it with its own ones, as before"):
+        addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
+
+
 class CrashError(Exception):
     """The end of a process."""
 

@@ -11,7 +11,7 @@ from kvserver.cluster.formation import Applicant
 from kvserver.cluster.healing import Healer
 from kvserver.errors import Code, KvError
 from kvserver.node.core import formats, leader_calls
-from kvserver.node.core.membership import removal
+from kvserver.node.core.membership import promotion, removal
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
 from kvserver.proto.rpc_pb2 import Member
 from tests.node.cluster import running
@@ -58,7 +58,7 @@ class Tended:
         assert self.apply(applicant) == b""
         self.cluster.changes = {"name": applicant.name}
         shell = self.cluster.start(applicant.id)
-        self._healer(shell)  # it never leads, but says whether the member is a successor
+        self.healers[applicant.id] = self._healer(shell)
         return shell
 
     def namesake(self) -> Applicant:
@@ -151,6 +151,26 @@ def test_spares_are_not_ready_while_the_cluster_can_grow_by_them(tended: Tended)
     assert (first.service.is_successor, second.service.is_successor) == (True, True)
     tended.wait(3)
     assert (first.service.is_successor, second.service.is_successor) == (False, False)
+
+
+def test_a_spare_is_ready_again_if_the_cluster_does_not_grow(tended: Tended) -> None:
+    tended.resize(5)
+    running = tended.join(spare(4))
+    assert tended.apply(spare(5)) == b""  # and never starts
+    tended.wait(28)
+    assert running.service.is_successor
+    tended.wait(4)
+    assert not running.service.is_successor
+
+
+def test_a_fourth_voter_is_told(tended: Tended) -> None:
+    tended.join(spare(4))
+    tended.wait(1)
+    tended.leader.engine.propose_conf_change(promotion(4), lambda result: None)
+    tended.wait(1)
+    assert tended.report().waiting == [
+        "4 machines vote, an even number: run 'kvctl cluster resize 3', or start a spare"
+    ]
 
 
 def test_a_voter_that_returns_beside_its_successor_is_told(tended: Tended) -> None:
@@ -256,15 +276,17 @@ def test_a_cluster_does_not_grow_onto_a_spare_that_was_stopped_just_before(
     assert tended.voters == {1, 2, 3}
 
 
-def test_the_first_by_name_stay_voters_whoever_leads(tended: Tended) -> None:
-    last = tended.cluster.members[3]
-    tended.leader.engine.transfer_leadership(3, lambda result: None)
+@pytest.mark.parametrize("leader", [2, 3])
+def test_the_first_by_name_stay_voters_whoever_leads(tended: Tended, leader: int) -> None:
+    tended.leader.engine.transfer_leadership(leader, lambda result: None)
     tended.wait(12)
-    assert last.engine.is_leader
+    assert tended.cluster.members[leader].engine.is_leader
     tended.resize(1)
-    tended.wait(13)
+    tended.wait(9)
+    assert tended.voters == {1, 2, 3}, "two voters would need both, for as long as the heir waits"
+    tended.wait(4)
     assert tended.cluster.members[1].machine.conf_state.voters == (1,)
-    assert tended.healers[3].samples()["kvserver_cluster_decisions_total"]["handover",] == 1
+    assert tended.healers[leader].samples()["kvserver_cluster_decisions_total"]["handover",] == 1
 
 
 def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:

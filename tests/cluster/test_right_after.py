@@ -84,14 +84,17 @@ async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader
             assert "members-ca.crt" in (await command(machines["m1"], "save authorities"))["files"]
 
 
-async def test_a_removed_machine_finds_a_cluster_that_has_no_member_in_its_list(tmp_path: Path) -> None:
+async def test_removed_machines_find_a_cluster_that_has_no_member_in_their_list(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         listed, others = machines["m1"], [machines.add("a1"), machines.add("a2")]
-        async with serving([listed]) as (first,), serving(others) as (staying, _):
-            former = first.service.member_id
+        async with serving([listed]) as (first,), serving(others) as (staying, unlisted):
+            former = {first.service.member_id, unlisted.service.member_id}
             await outcome(first.service.resize, ResizeRequest(size=3))
             await eventually(lambda: all(Home(other.data_dir).has_keys() for other in others))
-            await eventually((listed.home / "others.urls").exists)
+            await eventually(lambda: all((machine.home / "others.urls").exists() for machine in machines))
             await outcome(staying.service.resize, ResizeRequest(size=1))
-            await eventually(lambda: first.service.member_id != former)
-            assert first.service.cluster_id == staying.service.cluster_id
+            await eventually(lambda: not former & {first.service.member_id, unlisted.service.member_id})
+            assert first.service.cluster_id == unlisted.service.cluster_id == staying.service.cluster_id
+        files = Home(listed.data_dir)
+        assert f"https://{others[0].peer_address}" in files.former_others(listed.join)
+        assert files.former_others(["another.cluster"]) == []
