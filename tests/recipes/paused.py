@@ -25,7 +25,7 @@ from recipes._parts.holding import Held
 from recipes.testing import EmbeddedNode
 from tests.faults.checker import HistoryError
 from tests.recipes.referee import MAKERS, judged
-from tests.support.etcd import GenuineEtcd
+from tests.support.etcd import GenuineEtcd, newest
 
 KINDS = ["lock", "election", "write", "semaphore1"]
 UNGUARDED_EVERY = 25
@@ -202,7 +202,8 @@ def main() -> None:
         asyncio.run(holder(endpoint, namespace, int(seed), int(count)))
         return
     began = time.monotonic()
-    with EmbeddedNode() if arguments.server == "kvserver" else GenuineEtcd(args=["--unsafe-no-fsync"]) as server:
+    is_ours = arguments.server == "kvserver"
+    with EmbeddedNode() if is_ours else GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) as server:
         summary = asyncio.run(campaign(server.endpoint, "paused/", arguments.rounds, arguments.seed))
     print(f"{arguments.server}, seed {arguments.seed}, {time.monotonic() - began:.0f} s: {summary}")
     summary.check()

@@ -20,8 +20,8 @@ import pytest
 
 from recipes import Client, Queue, WatchEvent
 from tests.released.checkout import ROOT, SECOND, checkout
-from tests.support.etcd import GenuineEtcd
-from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -100,11 +100,14 @@ class Judge:
             self.finished[item] += 1
 
 
-@pytest.mark.parametrize("kind", [GenuineEtcd, NodeProcess])
-async def test_each_item_is_finished_once(kind: type[ServerProcess]) -> None:
+@pytest.mark.parametrize("program", ["etcd", "kvserver"])
+async def test_each_item_is_finished_once(program: str) -> None:
     judge = Judge()
     releases = (ROOT, checkout(SECOND))
-    with kind(args=["--unsafe-no-fsync"]) as server, ExitStack() as stack:
+    flags = ["--unsafe-no-fsync"]
+    # Not on etcd 3.5.1, which panics when a worker is killed during a txn of reads.
+    server = GenuineEtcd(release=newest(), args=flags) if program == "etcd" else NodeProcess(args=flags)
+    with server, ExitStack() as stack:
         async with (
             asyncio.timeout(SECONDS),
             Client(server.endpoint, timeout=SECONDS) as kv,

@@ -256,6 +256,8 @@ class ServerProcess:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if error is not None and self.returncode:  # the likely cause of a timeout
+            error.add_note(f"the server at {self.endpoint} had ended with {self.returncode}:\n{self.log_tail(20_000)}")
         self.stop()
         self.close()
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.processes import NodeProcess
+
 pytest_plugins = ["pytester"]
 
 
@@ -41,3 +43,11 @@ def test_a_server_that_dies_fails_the_run_although_its_test_passes(pytester: pyt
     assert result.parseoutcomes() == {"passed": 1}
     assert result.ret == pytest.ExitCode.TESTS_FAILED
     result.stdout.fnmatch_lines(["*died, which fails the run*", "*test_does_not_notice*", "*Segmentation fault"])
+
+
+def test_an_error_beside_a_dead_server_has_its_exit_code_and_log() -> None:
+    with pytest.raises(TimeoutError) as raised, NodeProcess() as node:
+        code, log = node.kill(), node.log_tail()
+        raise TimeoutError
+    assert log
+    assert raised.value.__notes__ == [f"the server at {node.endpoint} had ended with {code}:\n{log}"]
