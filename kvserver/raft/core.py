@@ -429,9 +429,14 @@ class Raft:
             if self._campaign_wanted and self._handover_ticks:
                 self._handover_ticks -= 1
                 self._campaign_wanted = self._handover_ticks > 0
-            if self._election_elapsed >= self._election_timeout and self._is_promotable():
+            if self._election_elapsed < self._election_timeout:
+                return
+            if self._is_promotable():
                 self._election_elapsed = 0
                 self._campaign()
+            elif self.leader_id:
+                # No campaign ends a learner's belief in a silent leader, and its clients have to hear of the loss.
+                self.forget_leader(self.leader_id, 0)
             return
         self._heartbeat_elapsed += 1
         if self._election_elapsed >= self.config.election_ticks:

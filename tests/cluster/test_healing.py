@@ -317,3 +317,19 @@ def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
 def test_a_leader_does_not_take_its_own_pause_for_silence(tended: Tended) -> None:
     tended.now += 600
     assert not tended.report().silent_seconds
+
+
+def test_a_spare_that_is_cut_off_says_so_and_ends_the_streams_that_need_a_leader(tended: Tended) -> None:
+    alone, endings = tended.join(spare(4)), []
+    alone.service.on_leaderless(lambda: endings.append(tended.now))
+    tended.wait(30)
+    assert alone.service.healthy(False, frozenset()) == (True, "")
+    assert not endings
+    tended.cluster.isolate(4)
+    tended.wait(30)
+    assert alone.service.healthy(False, frozenset()) == (False, "RAFT NO LEADER")
+    assert endings
+    assert "this member is cut off" in tended.healers[4].report().waiting[0]
+    tended.cluster.heal()
+    tended.wait(1)
+    assert alone.service.leader_id == tended.leader.member_id
