@@ -64,6 +64,11 @@ class Contacts:
         """Return whether a member is missed. One that the leader has only begun to look for is not, nor present."""
         return self.silent_seconds(member_id) > self._lapse_seconds
 
+    def has_entry(self, member_id: int, index: int) -> bool:
+        """Return whether a member had acknowledged the log up to an index, at the last look."""
+        _, acknowledged = self._contacts[member_id].signs
+        return acknowledged >= index
+
     def well_seconds(self, member_id: int) -> float:
         """Return for how long a member has answered and kept up with the log without a break."""
         since = self._contacts[member_id].well_since

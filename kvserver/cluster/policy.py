@@ -101,7 +101,11 @@ def resizing(size: int) -> SettingsDecision:
 
 def wanted_size(membership: Membership) -> int:
     """Return how many voters there should be."""
-    return int(membership.settings.get(SIZE, 0)) or sum(not member.is_learner for member in membership.members())
+    return int(membership.settings.get(SIZE, 0)) or _count_voters(membership)
+
+
+def _count_voters(membership: Membership) -> int:
+    return sum(not member.is_learner for member in membership.members())
 
 
 class HealingPolicy:
@@ -126,7 +130,6 @@ class HealingPolicy:
         self._next_handover = 0.0
         self._could_not_grow_at = 0.0
         self._has_called_roll = False
-        self._matches: dict[int, int] = {}
         self._replaced_at: dict[int, float] = {}
         self._asking_since: dict[int, float] = {}
 
@@ -150,7 +153,6 @@ class HealingPolicy:
             self._asking_since = {}
         status = raft.status()
         self.contacts.observe(status, self._now)
-        self._matches = {one: progress.match for one, progress in status.progress.items()}
         members = [member for member in membership.members() if member.member_id in status.progress]
         self._voters = [member for member in members if not member.is_learner]
         self._spares = [member for member in members if member.is_learner]
@@ -235,7 +237,7 @@ class HealingPolicy:
         if not self._has_called_roll:
             self._has_called_roll = True
             return SettingsDecision({}, {})
-        if any(self._matches[one.member_id] < self._awaited_index for one in self._well_members()):
+        if not all(self.contacts.has_entry(one.member_id, self._awaited_index) for one in self._well_members()):
             return None
         self._has_called_roll = False
         return decision
@@ -367,9 +369,8 @@ class HealingPolicy:
 
     def _can_grow(self) -> bool:
         """Return whether two more voters are wanted, and there are spares for them."""
-        members = self._membership.members()
-        voters = sum(not member.is_learner for member in members)
-        return voters + 2 <= min(wanted_size(self._membership), len(members))
+        membership = self._membership
+        return _count_voters(membership) + 2 <= min(wanted_size(membership), len(membership.members()))
 
     def _is_well(self, member: Member) -> bool:
         return self.contacts.well_seconds(member.member_id) >= self._times.well_seconds

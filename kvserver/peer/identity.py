@@ -88,7 +88,11 @@ class Identity(NamedTuple):
                 f"{self.cluster_id:x}; check --initial-cluster and --initial-cluster-token of both",
             )
         if to_id != self.member_id:
-            raise RefusedError(412, f"this is member {self.member_id:x}, not {to_id:x}; check the peer URLs of both")
+            raise RefusedError(
+                412,
+                f"this is member {self.member_id:x}, not {to_id:x}; unless it is replacing that one, check the peer "
+                "URLs of both",
+            )
         if from_id == self.member_id:
             raise RefusedError(
                 412, f"two members run with the ID {from_id:x}: stop one of them; data directories cannot be copied"

@@ -5,10 +5,8 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import random
 import shlex
 import shutil
-import socket
 import ssl
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +21,7 @@ from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
 from recipes.sync import Client
 from tests.support.clusters import OURS
-from tests.support.processes import ServerProcess
+from tests.support.processes import ServerProcess, free_port
 from tests.support.waiting import SECONDS_MAX, until
 
 
@@ -47,22 +45,6 @@ def context_of(env: Mapping[str, str]) -> ssl.SSLContext:
     return context
 
 
-def _reserve_ports() -> tuple[int, socket.socket]:
-    """Return the first of two free ports, below those that the system hands out, and what keeps other tests off."""
-    while True:
-        port = random.SystemRandom().randrange(12_000, 20_000, 2)
-        mark = socket.socket(type=socket.SOCK_DGRAM)
-        try:
-            mark.bind(("127.0.0.1", port))
-            for one in (port, port + 1):
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", one))
-        except OSError:
-            mark.close()
-        else:
-            return port, mark
-
-
 class JoiningProcess(ServerProcess):
     """One machine.
 
@@ -76,7 +58,8 @@ class JoiningProcess(ServerProcess):
         super().__init__(data_dir=directory / name, args=args)
         self.name = name
         self.host = host
-        self.port, self._mark = _reserve_ports()
+        while (following := free_port()) != self.port + 1:  # --port takes two
+            self.port = following
         self.prefix: Sequence[str] = ()
         self.program: Sequence[str] = OURS
         self.join: Sequence[str] = ()
@@ -153,7 +136,6 @@ class JoiningProcess(ServerProcess):
     def close(self) -> None:
         print(f"--- {self.name}\n{self.log_tail()}")  # shown if the test fails
         super().close()
-        self._mark.close()
 
 
 class Machines:
