@@ -15,6 +15,9 @@ TROUBLESHOOTING = "docs/troubleshooting.md"
 
 SEE_TROUBLESHOOTING = f"For what to do, search kvserver's {TROUBLESHOOTING} for this message."
 
+NO_VOTE_YET = "this member is to take a place among the voters, and does not vote yet"
+"""What a spare says in ``/readyz`` and among the errors of its status, while a gap among the voters waits for it."""
+
 
 class Code(IntEnum):
     """gRPC status codes."""

@@ -432,6 +432,8 @@ class NodeService:
             f"memberID:{alarm.memberID} alarm:{'NOSPACE' if alarm.alarm == NOSPACE else 'CORRUPT'} "
             for alarm in self._machine.alarms()
         )
+        if self.is_successor:
+            found.append(errors.NO_VOTE_YET)
         return found
 
     def downgrade(self, request: DowngradeRequest, done: Done) -> None:

@@ -16,7 +16,7 @@ from urllib.parse import parse_qs
 
 import orjson
 
-from kvserver.errors import UserEmptyError
+from kvserver.errors import NO_VOTE_YET, UserEmptyError
 from kvserver.metrics import CONTENT_TYPE, Metrics, Value
 from kvserver.proto.rpc_pb2 import MemberListRequest, MemberListResponse
 from kvserver.version import version_page
@@ -110,7 +110,7 @@ class Pages:
     def _learner(self) -> str:
         # Who restarts or drains one ready machine after the other would take a second vote away.
         if self._node.is_successor:
-            return "this member is to take a place among the voters, and does not vote yet"
+            return NO_VOTE_YET
         return "not supported for learner" if self._node.is_learner else ""
 
     def _corruption(self) -> str:

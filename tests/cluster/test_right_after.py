@@ -22,6 +22,7 @@ from kvserver.node.service import outcome
 from kvserver.proto.healing_pb2 import ResizeRequest
 from kvserver.server import Server
 from tests.cluster.machines import JoiningProcess, Machines
+from tests.cluster.trials import kvctl
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -47,9 +48,9 @@ async def serving(machines: Iterable[JoiningProcess]) -> AsyncIterator[list[Serv
         await asyncio.gather(*(server.stop() for server in servers))
 
 
-async def command(machine: JoiningProcess, ask: str, **fields: object) -> dict[str, object]:
+async def command(machine: JoiningProcess, ask: str) -> dict[str, object]:
     home = Home(machine.data_dir)
-    return await call((home.path / "operator.url").read_text(), home.operator_token(), {"ask": ask, **fields})
+    return await call((home.path / "operator.url").read_text(), home.operator_token(), {"ask": ask})
 
 
 @pytest.mark.usefixtures("no_upkeep")
@@ -60,6 +61,21 @@ async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> N
             assert not any(Home(spare.data_dir).has_keys() for spare in spares)
             await outcome(first.service.resize, ResizeRequest(size=3))
             await eventually(lambda: all(Home(spare.data_dir).has_keys() for spare in spares))
+
+
+async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(healing, "HealingTimes", partial(HealingTimes, well_seconds=3600))
+    with Machines(tmp_path, 1, start=False) as machines:
+        spares = [machines.add("m2"), machines.add("m3")]
+        health = partial(kvctl, spares[0], "endpoint", "health", "--command-timeout=60s", "--dial-timeout=60s")
+        async with serving([machines["m1"]]) as (first,), serving(spares):
+            assert (await asyncio.to_thread(health)).returncode == 0
+            await outcome(first.service.resize, ResizeRequest(size=3))
+            done = await asyncio.to_thread(health)
+            assert done.returncode == 1
+            assert "does not vote yet" in done.stderr
 
 
 @pytest.mark.usefixtures("no_upkeep")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
-from kvserver.errors import Code
+from kvserver.errors import NO_VOTE_YET, Code
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
@@ -37,7 +38,7 @@ def cluster_endpoints(invocation: Invocation) -> list[str]:
 
 
 def health(invocation: Invocation) -> None:
-    """Say which endpoints answer a linearizable read."""
+    """Say which endpoints answer a linearizable read, have no alarm, and do not wait for a vote."""
     invocation.printer()
     healths = [_health(invocation, make_client(invocation, [e])) for e in cluster_endpoints(invocation)]
     printer = invocation.printer()
@@ -53,30 +54,44 @@ def health(invocation: Invocation) -> None:
 
 def _health(invocation: Invocation, client: Client) -> Health:
     started = time.perf_counter_ns()
-    error_text = ""
     try:
         client.authenticate()
         started = time.perf_counter_ns()
-        client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
+        with _unless_denied():  # a refusal went through consensus too
+            client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
-        alarms = client.call(
-            "Maintenance/Alarm",
-            rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET),
-            rpc_pb2.AlarmResponse,
-            invocation.timeout,
-        )
-        if alarms.alarms:
-            names = "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms.alarms)
-            error_text = f"Active Alarm(s): {names}"
+        error_text = _trouble(client, invocation.timeout)
     except CallError as error:
-        took = time.perf_counter_ns() - started
-        # A refusal went through consensus too.
-        error_text = "" if error.code == Code.PERMISSION_DENIED else str(error)
+        took, error_text = time.perf_counter_ns() - started, str(error)
     except CommandError as error:
         took, error_text = time.perf_counter_ns() - started, error.text or ""
     finally:
         client.close()
     return Health(client.endpoints[0], took, error_text)
+
+
+def _trouble(client: Client, seconds: float) -> str:
+    """Return why a member that answers is not healthy; empty if it is, as far as this user may know."""
+    with _unless_denied():
+        request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
+        if alarms := client.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse, seconds).alarms:
+            return "Active Alarm(s): " + "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms)
+    with _unless_denied():
+        # Who stops one healthy member after the other would take a second vote away.
+        answer = client.call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, seconds)
+        if NO_VOTE_YET in answer.errors:
+            return NO_VOTE_YET
+    return ""
+
+
+@contextmanager
+def _unless_denied() -> Iterator[None]:
+    """Go on after a block that the user has no permission for."""
+    try:
+        yield
+    except CallError as error:
+        if error.code != Code.PERMISSION_DENIED:
+            raise
 
 
 def status(invocation: Invocation) -> None:
