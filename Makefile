@@ -54,6 +54,9 @@ test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and o
 test-stateful-set: $(VENV)/.dev ## the guide for Kubernetes on a real node; needs root, Debian 12, micromamba, cgroup v1
 	$(BIN)/python -m tests.foreign.stateful_set
 
+test-compose: $(VENV)/.dev ## the Containerfile and the compose file on a real Docker engine; needs the same
+	$(BIN)/python -m tests.foreign.compose
+
 test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.14; needs micromamba
 	$(BIN)/python -m tests.platforms newest
 
@@ -103,4 +106,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-minimum test-newest test-windows test-robustness test-kubernetes test-stateful-set test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-minimum test-newest test-windows test-robustness test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces

@@ -1,7 +1,7 @@
 # Three members on one machine, to try a cluster with containers:
 #
 #     kvserver token create --new > examples/deploy/join.token
-#     docker compose -f examples/deploy/compose.yaml up --detach --build
+#     docker compose -f examples/deploy/compose.yaml up --wait --build
 #     docker compose -f examples/deploy/compose.yaml exec node1 kvctl endpoint status --cluster -w table
 #
 # Programs on this machine reach it at https://127.0.0.1:2379, with a certificate:
@@ -12,8 +12,7 @@
 # For machines that matter see docs/how-to/deploy-a-cluster.md.
 
 x-node: &node
-  image: kvserver
-  build:
+  build: # no "image": builds that share a name can collide
     context: ../..
     dockerfile: examples/deploy/Containerfile
   command:
@@ -29,7 +28,7 @@ x-node: &node
   read_only: true
   restart: unless-stopped
   stop_grace_period: 30s
-  healthcheck:
+  healthcheck: # a member with a new volume is healthy when it votes
     test: [CMD, kvctl, endpoint, health]
     interval: 10s
     timeout: 10s

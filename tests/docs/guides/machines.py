@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -24,9 +23,9 @@ from pathlib import Path
 from tests import CACHE
 from tests.docs.pages import ROOT
 from tests.support.etcd import newest
+from tests.support.namespaces import NAMESPACES, boot, inside
 
 SECONDS_MAX = 300
-NAMESPACES = ["--mount", "--net", "--pid", "--uts", "--ipc"]
 CHECKOUT = "/path/to/checkout"
 WORKSTATION = "workstation"
 ADDRESSES = {WORKSTATION: "10.0.0.100", **{f"node{number}": f"10.0.0.{number}" for number in range(1, 5)}}
@@ -96,18 +95,14 @@ class Machine:
         self.name, self.address = name, ADDRESSES[name]
         self.root = folder / self.address
         self._furnish()
-        cgroup = Path(tempfile.mkdtemp(prefix="kvserver-guide-", dir=own_cgroup()))
-        stack.callback(self._remove, cgroup)
+        stack.callback(shutil.rmtree, self.root)
         lent = {wheels(): "/wheels", newest().directory: "/usr/local/etcd", folder: "/machines"}
         if PYTHON != "/usr":
             lent[Path(sys.base_prefix)] = PYTHON
-        command = ["sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"', cgroup, "setpriv", "--pdeathsig=KILL"]
-        command += ["unshare", *NAMESPACES, "--cgroup", "--kill-child", "sh", Path(__file__).with_name("boot.sh")]
-        command += [self.root, name, *(f"{outside}:{inside}" for outside, inside in lent.items())]
-        process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE))
-        assert process.stdout is not None
-        self.pid = int(process.stdout.readline())  # from here on, the root is the container's
-        stack.callback(os.kill, self.pid, signal.SIGKILL)
+        pairs = [f"{folder}:{place}" for folder, place in lent.items()]
+        cgroup = own_cgroup()
+        assert cgroup is not None, what_is_missing()
+        self.pid = boot(stack, [Path(__file__).with_name("boot.sh"), self.root, name, *pairs], [cgroup])
         self.until("systemctl is-active systemd-journald")
         self.run("mount -o remount,bind,rw /machines")
 
@@ -128,11 +123,6 @@ class Machine:
         for file in filter(Path.is_file, ROOT.glob("[!.]*")):
             shutil.copy(file, checkout)
 
-    def _remove(self, cgroup: Path) -> None:
-        for folder, _, _ in os.walk(cgroup, topdown=False):
-            os.rmdir(folder)
-        shutil.rmtree(self.root)
-
     def write(self, path: str, text: str) -> None:
         """Make a file; the path begins at the machine's root."""
         file = self.root / path.lstrip("/")
@@ -143,7 +133,7 @@ class Machine:
         """Run a script as root until a command fails; return how it ended. Its exports stay, as in a terminal."""
         script = f"cd; touch .exports; . ./.exports; set -eo pipefail\n{script}\nexport -p > ~/.exports"
         return subprocess.run(
-            ["nsenter", f"--target={self.pid}", *NAMESPACES, "bash", "-c", script],
+            [*inside(self.pid), "bash", "-c", script],
             env=ENVIRONMENT,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -22,8 +22,8 @@ from tests.docs.guides.reader import DOCS, Reader, blocks, sections
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
 
-NOT_RUN = {"deploy-a-cluster#with-containers", "run-on-kubernetes"}
-"""They need Docker; ``tests/test_deployment.py`` checks their files."""
+NOT_RUN = {"run-on-kubernetes"}
+"""It pushes the image to a registry."""
 
 
 def test_no_commands_are_left_out() -> None:
@@ -31,7 +31,7 @@ def test_no_commands_are_left_out() -> None:
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
-    files = [*Path(__file__).parent.glob("*.py"), DOCS.parent / "tests/foreign/stateful_set/steps.py"]
+    files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/foreign/*/steps.py")]
     source = "".join(file.read_text() for file in files)
     assert printed - set(re.findall(r'follow\("(.*?)"', source)) == {INSTALL, *NOT_RUN}
 

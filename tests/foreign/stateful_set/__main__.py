@@ -2,35 +2,30 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import signal
-import tempfile
-import time
 from pathlib import Path
 
-from tests.foreign.build import require
+from tests import CACHE
+from tests.foreign.containers.host import booted, prepared, take
+from tests.foreign.containers.programs import Programs
+from tests.foreign.control_plane.processes import KUBERNETES_VERSION
 from tests.foreign.stateful_set import image
-from tests.foreign.stateful_set.node import booted, install, own_cgroups
 from tests.foreign.stateful_set.steps import IMAGE, StatefulSetTrial
+
+NFTABLES = ("nftables", "libnftables1", "libnftnl11", "libxtables12", "libjansson4", "libedit2")
+PROGRAMS = Programs(
+    CACHE / f"kubernetes-node-{KUBERNETES_VERSION}",
+    from_conda=[f"kubernetes-server={KUBERNETES_VERSION}", f"kubernetes-client={KUBERNETES_VERSION}", "coredns"],
+    from_debian=["containernetworking-plugins", *NFTABLES],
+)
 
 
 def main() -> None:
     """Run the command."""
-    require("micromamba")
-    if os.geteuid() or not shutil.which("apt-get") or "memory" not in own_cgroups():
-        raise SystemExit("this needs root on Debian 12, with control groups of version 1")
-    install()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    folder = Path(tempfile.mkdtemp(prefix="stateful-set-"))
-    print(f"If a step fails, logs and data stay in {folder}", flush=True)
-    image.build(folder / "image.tar", IMAGE)
-    with booted(folder) as node:
-        for title, step in StatefulSetTrial(node).steps().items():
-            began = time.monotonic()
-            outcome = step()
-            print(f"  {title:<27}{time.monotonic() - began:6.1f} s  {outcome}", flush=True)
-    shutil.rmtree(folder)
+    with prepared(PROGRAMS) as folder:
+        image.build(PROGRAMS, folder / "image.tar", IMAGE)
+        own = {"KUBECONFIG": str(folder / "kubeconfig"), "CNI_PLUGINS": str(PROGRAMS.debian / "usr/lib/cni")}
+        with booted(folder, Path(__file__).with_name("services.sh"), PROGRAMS.environment(folder) | own) as node:
+            take(StatefulSetTrial(node).steps())
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -12,22 +11,10 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.foreign.stateful_set.node import DEBIAN, PROGRAMS
+from tests.foreign.containers.programs import Programs
 from tests.test_deployment import ROOT, entrypoint
 
-BASE = PROGRAMS / "bookworm"
-
-
-def _base() -> Path:
-    """Return the root folder of a small Debian with Python and the image's user; the first call downloads it."""
-    if not (BASE / "data").exists():
-        shutil.rmtree(BASE, ignore_errors=True)
-        command = [DEBIAN / "usr/sbin/debootstrap", "--variant=minbase", "--include=python3", "bookworm", BASE]
-        environment = {**os.environ, "DEBOOTSTRAP_DIR": str(DEBIAN / "usr/share/debootstrap")}
-        subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
-        user = "useradd --uid 10001 --no-create-home kvserver && install --directory --owner=kvserver --mode=700 /data"
-        subprocess.run(["chroot", BASE, "sh", "-c", f"apt-get clean && {user}"], check=True)
-    return BASE
+ADD_USER = "useradd --uid 10001 --no-create-home kvserver && install --directory --owner=kvserver --mode=700 /data"
 
 
 def _install(work: Path) -> None:
@@ -44,7 +31,7 @@ def _install(work: Path) -> None:
         script.write_text(script.read_text().replace(str(work), ""))
 
 
-def build(archive: Path, tag: str) -> None:
+def build(programs: Programs, archive: Path, tag: str) -> None:
     """Write an archive of the image, and of ``pause:1``, which holds a pod's namespaces."""
     settings = {
         tag: {
@@ -60,7 +47,8 @@ def build(archive: Path, tag: str) -> None:
         _install(work)
         image = work / "image"
         image.mkdir()
-        parts = ["-C", _base(), "--exclude=./dev/*", ".", "-C", work, "./opt/kvserver"]
+        base = programs.small_debian("python3", ADD_USER)
+        parts = ["-C", base, "--exclude=./dev/*", ".", "-C", work, "./opt/kvserver"]
         subprocess.run(["tar", "cf", image / "layer.tar", *parts], check=True)
         with (image / "layer.tar").open("rb") as layer:
             layers = {"type": "layers", "diff_ids": [f"sha256:{hashlib.file_digest(layer, 'sha256').hexdigest()}"]}

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
 from pathlib import Path
 
 from tests.docs.guides.reader import blocks
+from tests.foreign.containers.host import Host, Steps
 from tests.foreign.control_plane.api import attempts
-from tests.foreign.stateful_set.node import Node
 from tests.test_deployment import DEPLOY
 
 MANIFEST = (DEPLOY / "kubernetes.yaml").read_text()
@@ -23,12 +22,12 @@ KVCTL = "kubectl exec kvserver-0 -- kvctl"
 class StatefulSetTrial:
     """The steps, each of which ends with all voters ready and all acknowledged writes there."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Host) -> None:
         self._node = node
         self._failed = 0
 
-    def steps(self) -> dict[str, Callable[[], str]]:
-        """Return them by their titles, in their order; each returns its outcome."""
+    def steps(self) -> Steps:
+        """Return them."""
         return {
             "start": self._start,
             "rolling update": self._roll,

@@ -1,35 +1,14 @@
-# Process 1 of a new set of namespaces: runs one node of Kubernetes in the present folder, with kvserver as its store.
-# Usage: boot.sh CNI_PLUGINS CONTROLLER...    the folder has image.tar; prints this process's id outside when all runs
-set -eu
-plugins=$1
-shift
-read -r pid _ < /proc/self/stat
-hostname node
+# One node of Kubernetes with kubelet, containerd, kube-proxy and CoreDNS, and kvserver as its store.
+# The present folder has image.tar.
 
-# The kernel's settings belong to the host, but those of this network. The kubelet insists on three: it is shown files.
-mount -t tmpfs none /run
-mount -t proc none /proc
-mount --bind /proc/sys /proc/sys
-mount --bind /proc/sys/net /proc/sys/net
-mount -o remount,bind,ro /proc/sys
+# The kubelet insists on three settings of the kernel: it is shown files.
 for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
     file=$(mktemp -p /run)
     echo "${setting#*=}" > "$file"
     mount --bind "$file" "/proc/sys/${setting%=*}"
 done
-mount -t sysfs -o ro none /sys
-mount -t tmpfs none /sys/fs/cgroup
-for controller; do
-    mkdir "/sys/fs/cgroup/${controller#name=}"
-    mount -t cgroup -o "$controller" none "/sys/fs/cgroup/${controller#name=}"
-done
-mkdir lib log cni
-mount --bind lib /var/lib
-mount --bind log /var/log
-mount --make-rshared /
 
 ip -batch - <<END
-link set lo up
 link add pods address 02:00:00:00:00:01 up type bridge
 address add 10.244.0.1/24 dev pods
 link add name uplink type veth peer name nowhere
@@ -39,9 +18,6 @@ link set nowhere up
 route add 10.96.0.0/24 dev uplink
 END
 echo 1 > /proc/sys/net/ipv4/ip_forward
-
-start() { "$@" > "log/$1.log" 2>&1 & }
-await() { timeout 300 sh -c "until $1 > /dev/null 2>&1; do sleep 0.5; done"; }
 
 token=$(openssl rand -hex 16)
 echo "$token,admin,1,system:masters" > tokens.csv
@@ -63,6 +39,7 @@ await "kubectl get --raw /readyz"
 start kube-controller-manager --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --flex-volume-plugin-dir=flex
 start kube-scheduler --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false
 
+mkdir cni
 cat > cni/pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "isDefaultGateway": true,
     "hairpinMode": true, "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}]}
@@ -75,7 +52,7 @@ sandbox_image = "docker.io/library/pause:1"
 restrict_oom_score_adj = true
 disable_apparmor = true
 disable_hugetlb_controller = true
-cni = {bin_dir = "$plugins", conf_dir = "$PWD/cni"}
+cni = {bin_dir = "$CNI_PLUGINS", conf_dir = "$PWD/cni"}
 END
 start containerd --config=containerd.toml
 await "ctr version"
@@ -117,5 +94,3 @@ cat > Corefile <<END
 END
 start coredns
 await "kubectl wait node/node --for=condition=Ready"
-echo "$pid"
-wait
