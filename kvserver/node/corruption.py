@@ -7,7 +7,8 @@ stops all reading and writing of keys until an operator has replaced the member 
 ``--initial-corrupt-check`` a member compares itself with the others before it serves.
 
 A member that does not answer is left out. The members in the minority are the corrupt ones. Without a majority nobody
-can tell which members are corrupt, and the alarm names member 0, as etcd's does.
+can tell which members are corrupt, and the alarm names member 0, as etcd's does. Learners are judged, but count towards
+a majority only beside a single voter: they begin as copies of the leader, with whatever damage it has.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import asyncio
 import logging
 import struct
 from collections import Counter, defaultdict
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 
 from kvserver import limits
 from kvserver.errors import KvError, StartupError
@@ -38,13 +39,13 @@ Hash = tuple[int, int, int]
 """A hash, the revision hashed, and the compact revision that it depends on."""
 
 
-def find_corrupt(hashes: Mapping[int, Hash]) -> set[int]:
+def find_corrupt(hashes: Mapping[int, Hash], learners: Collection[int] = ()) -> set[int]:
     """Return the members that differ from the majority.
 
     Args:
         hashes: by member, all asked for the same revision: a member that hashed an older one lacks what the others
-        have.
-            Only hashes with equal compact revisions can be compared.
+            have. Only hashes with equal compact revisions can be compared.
+        learners: the members without a vote.
 
     Returns:
         The corrupt members; with :data:`UNKNOWN` in it where there is no majority.
@@ -54,10 +55,10 @@ def find_corrupt(hashes: Mapping[int, Hash]) -> set[int]:
         groups[compact_revision][member_id] = (state[0], state[1])
     corrupt: set[int] = set()
     for group in groups.values():
-        value, count = Counter(group.values()).most_common(1)[0]
-        if count == len(group):
-            continue
-        if 2 * count > len(group):
+        voting = [state for member_id, state in group.items() if member_id not in learners]
+        witnesses = voting if len(voting) > 1 else group.values()
+        value, count = Counter(witnesses).most_common(1)[0]
+        if 2 * count > len(witnesses):
             corrupt |= {member_id for member_id, other in group.items() if other != value}
         else:
             corrupt.add(UNKNOWN)
@@ -84,7 +85,7 @@ class CorruptionChecks:
             StartupError: it holds something else than they do.
         """
         hashes = await self._collect()
-        corrupt = find_corrupt(hashes)
+        corrupt = find_corrupt(hashes, self._engine.machine.conf_state.learners)
         own = self._engine.member_id
         if own in corrupt or UNKNOWN in corrupt:
             raise StartupError(
@@ -128,7 +129,7 @@ class CorruptionChecks:
         """Compare all members, and raise the alarm for those that differ; return those members."""
         for _ in range(limits.CORRUPTION_ATTEMPTS_MAX):
             hashes = await self._collect()
-            corrupt = find_corrupt(hashes)
+            corrupt = find_corrupt(hashes, self._engine.machine.conf_state.learners)
             if UNKNOWN not in corrupt or len(hashes) == len(self._engine.machine.membership.members()):
                 break
             await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # members that did not answer may decide it

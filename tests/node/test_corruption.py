@@ -24,3 +24,19 @@ from kvserver.node.corruption import UNKNOWN, Hash, find_corrupt
 )
 def test_the_minority_is_corrupt(hashes: dict[int, Hash], corrupt: set[int]) -> None:
     assert find_corrupt(hashes) == corrupt
+
+
+@pytest.mark.parametrize(
+    ("voters", "learners", "corrupt"),
+    [
+        ("bgg", "b", {1, 4}),  # learners that have copied a damaged leader
+        ("bgg", "bb", {1, 4, 5}),
+        ("ggg", "b", {4}),
+        ("bg", "b", {UNKNOWN}),
+        ("g", "b", {UNKNOWN}),
+        ("b", "gg", {1}),
+    ],
+)
+def test_learners_outvote_nobody_but_a_single_voter(voters: str, learners: str, corrupt: set[int]) -> None:
+    hashes = {member_id: (ord(state), 20, 1) for member_id, state in enumerate(voters + learners, 1)}
+    assert find_corrupt(hashes, list(hashes)[len(voters) :]) == corrupt
