@@ -10,11 +10,17 @@ groups:
           summary: "{{ $labels.instance }} does not answer."
 
       - alert: KvserverMajorityLost
-        expr: sum by (job) (up{job=~"kvserver.*"}) <= count by (job) (up{job=~"kvserver.*"}) / 2
+        # Spares do not count. A cluster without a join token does not say how many voters it has.
+        expr: >-
+          sum by (job) (up{job=~"kvserver.*"} unless on (job, instance) etcd_server_is_learner{job=~"kvserver.*"} == 1)
+          <= (
+            max by (job) (kvserver_cluster_voters{job=~"kvserver.*"})
+            or count by (job) (up{job=~"kvserver.*"} unless on (job, instance) etcd_server_is_learner{job=~"kvserver.*"} == 1)
+          ) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Only {{ $value }} members of {{ $labels.job }} answer: too few to write."
+          summary: "Only {{ $value }} voters of {{ $labels.job }} answer: too few to write."
 
       - alert: KvserverNoLeader
         expr: etcd_server_has_leader{job=~"kvserver.*"} == 0

@@ -13,7 +13,7 @@ scrape_configs:
       cert_file: prometheus/client.crt
       key_file: prometheus/client.key
     static_configs:
-      - targets: ["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]
+      - targets: ["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]   # spares too: they may become voters
 
   - job_name: recipes    # kvctl metrics --listen 127.0.0.1:9379; delete this job if you do not run that
     static_configs:

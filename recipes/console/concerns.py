@@ -57,6 +57,7 @@ def concerns(
     healing = healing or ReportResponse()
     found = [
         *_members(readings, has_spares=healing.size > 0),
+        *_spares(readings, healing),
         *(Concern("warn", "The cluster waits", f"{reason}.", "/members") for reason in healing.waiting),
         *_alarms(readings, alarms),
         *_data(readings),
@@ -85,7 +86,7 @@ def _statuses(readings: Sequence[Reading]) -> Iterator[tuple[Reading, MemberStat
 def _members(readings: Sequence[Reading], *, has_spares: bool) -> Iterator[Concern]:
     voters = [reading for reading in readings if not reading.member.is_learner]
     silent = [reading for reading in voters if reading.status is None]
-    answering = [status for _, status in _statuses(voters)]
+    answering = [status for _, status in _statuses(readings)]
     needed = len(voters) // 2 + 1
     if not answering:
         advice = "Start the members, or check the address that this console was given."
@@ -119,6 +120,19 @@ def _members(readings: Sequence[Reading], *, has_spares: bool) -> Iterator[Conce
         yield Concern(
             "info", "Two members are no safer than one", "If either fails, nothing can be written. Add a third."
         )
+
+
+def _spares(readings: Sequence[Reading], healing: ReportResponse) -> Iterator[Concern]:
+    is_led = any(status.leader_id for _, status in _statuses(readings))
+    for reading in readings:
+        if not (healing.size and reading.member.is_learner):
+            continue
+        if reading.status is None:
+            advice = "Start it again. Until then it cannot take the place of a voter."
+            yield Concern("warn", f"The spare {_name(reading)} does not answer", advice, "/members")
+        elif is_led and (reading.member.id in healing.silent_seconds or not reading.status.leader_id):
+            advice = "Its clients cannot write. Check the network between it and the leader's port for members."
+            yield Concern("warn", f"The spare {_name(reading)} is cut off", advice, "/members")
 
 
 def _alarms(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> Iterator[Concern]:

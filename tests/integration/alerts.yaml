@@ -39,12 +39,37 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver}
-            exp_annotations: {summary: "Only 1 members of kvserver answer: too few to write."}
+            exp_annotations: {summary: "Only 1 voters of kvserver answer: too few to write."}
       - alertname: KvserverNoLeader
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: critical, job: kvserver, instance: a}
             exp_annotations: {summary: a knows no leader.}
+
+  - name: of three voters and two spares, a voter and both spares are down; then two voters; then all
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvserver", instance="a"}', values: "1x40 0x20"}
+      - {series: 'up{job="kvserver", instance="b"}', values: "1x20 0x40"}
+      - {series: 'up{job="kvserver", instance="c"}', values: "0x60"}
+      - {series: 'up{job="kvserver", instance="d"}', values: "0x20 1x19 0x20"}
+      - {series: 'up{job="kvserver", instance="e"}', values: "0x20 1x19 0x20"}
+      - {series: 'etcd_server_is_learner{job="kvserver", instance="a"}', values: "0x40 stale"}
+      - {series: 'etcd_server_is_learner{job="kvserver", instance="d"}', values: "_x21 1x19 stale"}
+      - {series: 'etcd_server_is_learner{job="kvserver", instance="e"}', values: "_x21 1x19 stale"}
+      - {series: 'kvserver_cluster_voters{job="kvserver", instance="a"}', values: "3x40 stale"}
+    alert_rule_test:
+      - {alertname: KvserverMajorityLost, eval_time: 10m, exp_alerts: []}
+      - alertname: KvserverMajorityLost
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvserver}
+            exp_annotations: {summary: "Only 1 voters of kvserver answer: too few to write."}
+      - alertname: KvserverMajorityLost
+        eval_time: 50m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvserver}
+            exp_annotations: {summary: "Only 0 voters of kvserver answer: too few to write."}
 
   - name: an election every three minutes, a slow disk, a slow network, a busy loop
     interval: 1m

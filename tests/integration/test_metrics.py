@@ -82,7 +82,8 @@ def queries() -> list[str]:
 
 def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -> None:
     labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
-    known = {*labels, "up", "kvserver_cluster_waiting"}  # with a join token only; see tests/cluster/test_healing.py
+    with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/cluster/test_healing.py
+    known = {*labels, "up", *with_token}
     for query in queries():
         # Names are what stands before braces; within them, and after by, on and without, there are labels.
         selected = re.findall(r"(\w+)\{([^}]*)\}", query)
