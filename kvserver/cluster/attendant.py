@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from kvserver.cluster import addresses, restoring
 from kvserver.cluster.arrival import Arrival
+from kvserver.cluster.authorities import MEMBERS_CA
 from kvserver.cluster.channel import Answerer, UnknownTokenError, call
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import OPERATOR_URL, Home
@@ -84,6 +85,11 @@ class Attendant:
             )
         elif given.force_new_cluster and not (home.path / FORCED).exists():
             await self._refuse_beside_leader()
+            if home.read(MEMBERS_CA) and not home.has_keys():  # no refusal: a spare may have the last copy of the data
+                log.warning(
+                    "this member lacks the authorities' keys, so no machine can join it: run 'kvserver cert restore "
+                    "DIR' here, with a folder from 'kvserver cert save' or a former voter's replaced-<id>/cluster"
+                )
         config = addresses.member_config(given, home)
         renew_alone(config, home)
         return self._first_start(config) if is_new else (config, None)
@@ -91,7 +97,7 @@ class Attendant:
     async def _refuse_beside_leader(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added to the line of all machines."""
         token = JoinToken.read(self._given.token_file)
-        for url in await addresses.join_urls(self._given):
+        for url in dict.fromkeys([*await addresses.join_urls(self._given), *self._home.others()]):
             try:
                 answer = await call(url, token, {"ask": "standing"})
             except UnknownTokenError as error:

@@ -126,7 +126,7 @@ class Healer:
         names = ", ".join(sorted(voter.name or f"{voter.member_id:x}" for voter in voters))
         return (
             f"the majority is lost, or this member is cut off from it: {len(voters) // 2 + 1} of {names} have to run "
-            "with their data and reach each other. Only if that data is gone for good, start one member that still "
+            "with their data and reach each other. Only if that data is gone for good, start one of them that still "
             "has its own with --force-new-cluster, once, or restore a backup"
         )
 

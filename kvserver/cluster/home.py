@@ -5,7 +5,7 @@
     member/cluster/machine.json      :class:`MachineRecord`
     member/cluster/*.crt, .key, .crl as ``--cert-dir`` wants them; the authorities' keys on voters only
     member/cluster/operator.*        where and how commands on this machine reach the server
-    member/cluster/others.urls       its --join, then where the other members were, to find them after a removal
+    member/cluster/others.urls       its --join, then where the other members were, to ask them without the log
     member/cluster/restore/          what ``kvserver restore`` left for the next founding
     replaced-<member id>/            what was ``member`` when the machine was removed from its cluster
 
@@ -186,6 +186,10 @@ class Home:
         text = "\n".join([",".join(join), *urls])
         if self.read(_OTHERS).get(_OTHERS, "") != text:
             self.write({_OTHERS: text})
+
+    def others(self) -> list[str]:
+        """Return the peer URLs of the other members, as they were last noted."""
+        return self.read(_OTHERS).get(_OTHERS, "").split("\n")[1:]
 
     def former_others(self, join: Sequence[str]) -> list[str]:
         """Return the peer URLs of the others in the data that was put aside last, if ``--join`` is still the same."""

@@ -147,7 +147,7 @@ class Registrar:
             "id": machine.id,
             "standing": Standing(machine, promise=self._home.record.promise, cluster_id=cluster_id),
             "caller": host,
-            "has_majority": bool(engine.raft.leader_id) and engine.member_id in engine.machine.conf_state.voters,
+            "has_majority": bool(engine.raft.leader_id),
             "plain_peers": are_plain(machine.peer_urls),
             "plain_clients": are_plain(config.listen_client_urls),
         }

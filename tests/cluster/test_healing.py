@@ -306,6 +306,7 @@ def test_a_lost_majority_is_told(tended: Tended) -> None:
     assert "or this member is cut off" in tended.report().waiting[0]
     assert "--force-new-cluster" in tended.report().waiting[0]
     assert tended.healers[tended.follower.member_id].samples()["kvserver_cluster_waiting"] == 1
+    assert tended.healers[tended.follower.member_id].samples()["kvserver_cluster_voters"] == 3
 
 
 def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
@@ -317,6 +318,14 @@ def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
 def test_a_leader_does_not_take_its_own_pause_for_silence(tended: Tended) -> None:
     tended.now += 600
     assert not tended.report().silent_seconds
+
+
+def test_a_spare_gives_up_a_leader_whose_process_has_ended(tended: Tended) -> None:
+    joined = tended.join(spare(4))
+    tended.wait(1)
+    assert joined.service.leader_id == tended.leader.member_id
+    joined.engine.gone(tended.leader.member_id)
+    assert joined.service.leader_id == 0
 
 
 def test_a_spare_that_is_cut_off_says_so_and_ends_the_streams_that_need_a_leader(tended: Tended) -> None:

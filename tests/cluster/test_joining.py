@@ -214,6 +214,7 @@ def test_a_member_moves_and_a_cluster_is_forced_only_once(tmp_path: Path) -> Non
         until(lambda: [moved] in [member["peerURLs"] for member in m1.members()])
 
         m1.kill()
+        until(lambda: spare.request("/health")["health"] == "false")
         m1.args = ["--force-new-cluster"]
         m1.start()
         until(lambda: len(m1.members()) == 2 and any(spare.data_dir.glob("replaced-*")))

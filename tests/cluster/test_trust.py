@@ -155,6 +155,30 @@ async def test_no_second_cluster_is_forced_with_a_revoked_token(pair: Pair) -> N
 
 
 @pytest.mark.asyncio
+async def test_no_second_cluster_is_forced_while_a_spare_or_a_member_outside_the_list_has_a_leader(pair: Pair) -> None:
+    third = pair.machines.add("third")
+    async with Server(third.config()):
+        await eventually(lambda: len(Home(third.data_dir).others()) == 2)
+    forced = replace(third.config(), force_new_cluster=True)
+    for listed, asked in ((pair.spare, pair.spare.peer_address), (third, "")):
+        with pytest.raises(ConfigError, match=f"would make a second cluster: the one at https://{asked}"):
+            async with Server(replace(forced, join=(listed.peer_address,))):
+                pass
+
+
+@pytest.mark.asyncio
+async def test_a_spare_that_is_forced_says_how_it_gets_the_keys(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+    await pair.spare_server.stop()
+    await pair.voter_server.stop()
+    async with Server(replace(pair.spare.config(), force_new_cluster=True)):
+        assert "lacks the authorities' keys, so no machine can join it: run 'kvserver cert restore" in caplog.text
+        await asyncio.to_thread(kvserver, "cert", "restore", pair.m1.home, "--data-dir", pair.spare.data_dir)
+        newcomer = pair.machines.add("newcomer")
+        async with Server(replace(newcomer.config(), join=(pair.spare.peer_address,))) as joined:
+            assert joined.service.leader_id
+
+
+@pytest.mark.asyncio
 async def test_a_clients_files_do_not_overwrite_authorities(pair: Pair, tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path / "certs")
     certs.create()

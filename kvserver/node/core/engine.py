@@ -329,8 +329,9 @@ class Engine:
         The members that are left take their turns in the order of their ids, so that they do not split the votes.
         """
         left = [voter for voter in self.machine.conf_state.voters if voter != member_id]
-        if self.raft.leader_id == member_id and self.member_id in left:
-            self.raft.forget_leader(member_id, 1 + 2 * left.index(self.member_id))
+        if self.raft.leader_id == member_id:
+            turn = left.index(self.member_id) if self.member_id in left else len(left)  # a learner takes none
+            self.raft.forget_leader(member_id, 1 + 2 * turn)
             self.wake()
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:

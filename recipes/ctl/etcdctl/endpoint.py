@@ -47,7 +47,8 @@ def health(invocation: Invocation) -> None:
     sick = [health for health in healths if not health.healthy]
     if printer.name == "simple":
         for one in sick:
-            invocation.complain(f"{one.endpoint} is unhealthy: failed to commit proposal: {one.error}")
+            reason = one.error if one.error == NO_VOTE_YET else f"failed to commit proposal: {one.error}"
+            invocation.complain(f"{one.endpoint} is unhealthy: {reason}")
     if sick:
         raise CommandError(EXIT_ERROR, "unhealthy cluster")
 
