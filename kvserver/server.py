@@ -28,6 +28,7 @@ from kvserver.api.times import time_methods
 from kvserver.api.timing import CallTimes
 from kvserver.config import STREAMS_UNLIMITED, Config
 from kvserver.config.joining import CLUSTER_FOLDER
+from kvserver.duties import begin_duty
 from kvserver.errors import MemberRemovedError, StartupError
 from kvserver.flags import address_of
 from kvserver.metrics import Metrics
@@ -143,7 +144,7 @@ class Server:
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
             await expiries.look()  # first: with an expired certificate a member never finds the others
-            self._watching = asyncio.create_task(expiries.run())
+            self._watching = begin_duty(expiries.run(), "watches the ends of its certificates")
             config = await self._take_place(credentials, identity)
             network = self._network
             assert network is not None
@@ -230,7 +231,8 @@ class Server:
             if config.initial_corrupt_check:
                 await checks.check_before_serving()
             compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0
-            self._checking = asyncio.create_task(checks.watch(config.corrupt_check_time, compact_check_seconds))
+            comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
+            self._checking = begin_duty(comparing, "compares the members' data")
             if config.backup_dir:
                 from kvserver.backups import Backups
 
@@ -243,8 +245,8 @@ class Server:
                     snapshot=service.snapshot,
                 )
                 metrics.add_source(backups.samples)
-                self._backing_up = asyncio.create_task(backups.run())
-            self._sighting = asyncio.create_task(revision_times.run())
+                self._backing_up = begin_duty(backups.run(), "makes backups")
+            self._sighting = begin_duty(revision_times.run(), "notes when revisions were written")
             runner.check()
             if engine.knows_removed and self._given.join:
                 raise MemberRemovedError("the member was removed while it started")

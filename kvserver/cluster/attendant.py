@@ -20,6 +20,7 @@ from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
 from kvserver.cluster.upkeep import Upkeep, renew_alone
 from kvserver.config import Config
+from kvserver.duties import begin_duty
 from kvserver.errors import ConfigError, KvError
 from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
@@ -152,9 +153,7 @@ class Attendant:
         upkeep.note_first_token()
         engine.machine.settings_listeners.append(upkeep.note_first_token)
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
-        self._tasks = [asyncio.create_task(healer.run()), asyncio.create_task(upkeep.run())]
-        for task in self._tasks:
-            task.add_done_callback(_report_end)
+        self._tasks = [begin_duty(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
 
     async def finish_founding(self) -> None:
         """Return when a cluster that this member has founded has its first settings, or the member has stopped."""
@@ -181,8 +180,3 @@ class Attendant:
         """Give up the data directory."""
         if self._lock is not None:
             self._lock.release()
-
-
-def _report_end(task: asyncio.Task[None]) -> None:
-    if not task.cancelled():
-        log.error("this member no longer looks after its cluster; restart it", exc_info=task.exception())

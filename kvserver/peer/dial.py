@@ -149,7 +149,13 @@ async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: 
 
 
 def take_socket(stream: IOStream) -> socket.socket:
-    """Take the socket of a stream that has nothing left to read or write."""
+    """Return the socket of a stream that has nothing left to read or write, and close the stream.
+
+    Raises:
+        StreamClosedError: the other side has closed it, which an idle stream notices in any turn of the loop.
+    """
+    if stream.closed():
+        raise StreamClosedError(real_error=stream.error)
     sock: socket.socket = stream.socket.dup()
     stream.close()
     sock.setblocking(False)

@@ -23,7 +23,7 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 
-from tornado.iostream import IOStream
+from tornado.iostream import IOStream, StreamClosedError
 
 from kvserver import limits
 from kvserver.errors import TimeoutConnectionLostError
@@ -223,6 +223,7 @@ class Outgoing:
                     (url, stream), self._moved = self._moved, None
                 else:
                     stream = await self._connect(url)
+                lost = self._adopt(stream, url)
             except RefusedError as error:
                 self._note(f"refuses this member: {error}", logging.ERROR)
                 if error.status == GONE:
@@ -233,6 +234,9 @@ class Outgoing:
                 if error.is_refused and url == self.url:
                     self._on_gone()
                 pause = min(2 * pause, limits.PEER_REDIAL_SECONDS_MAX)
+            except Exception:  # without this loop the member would never hear from this one again
+                log.exception("member %x cannot be reached: dialling failed, and is tried again", self.member_id)
+                pause = limits.PEER_REFUSED_SECONDS
             else:
                 pause = limits.PEER_REDIAL_SECONDS_MIN
                 self.url = url
@@ -240,7 +244,7 @@ class Outgoing:
                     self._former = ()
                 self._note(f"is connected at {url}", logging.INFO)
                 began = self._clock.monotonic()
-                reason = await self._serve(stream)
+                reason = await lost
                 if self._moving is not None:
                     # The member closes a connection when a newer one comes: the one to its new place may be it.
                     await asyncio.wait({self._moving}, timeout=pause)
@@ -256,12 +260,20 @@ class Outgoing:
                 pass
             self._hurry.clear()
 
-    async def _serve(self, stream: IOStream) -> str:
-        """Use a connection until it is lost; return why."""
+    def _adopt(self, stream: IOStream, url: str) -> asyncio.Future[str]:
+        """Use the stream to a URL from now on; return the future of why it was lost.
+
+        Raises:
+            UnreachableError: it is closed already.
+        """
+        try:
+            sock = take_socket(stream)
+        except StreamClosedError as error:
+            raise UnreachableError(f"{url}: the connection was closed") from error
         self._lost = asyncio.get_running_loop().create_future()
         self._unanswered_pings = 0
-        self._connection = Connection(take_socket(stream), self._take, self._down)
-        return await self._lost
+        self._connection = Connection(sock, self._take, self._down)
+        return self._lost
 
     def _down(self, reason: str) -> None:
         connection = self._connection

@@ -8,10 +8,12 @@ import socket
 from collections.abc import Awaitable, Callable
 
 import pytest
+from tornado.tcpclient import TCPClient
 
 from kvserver import limits
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
 from kvserver.node.core.transport import NotAskedError
+from kvserver.peer import network
 from kvserver.peer.dial import ask, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
 from kvserver.raft import Message, MessageType
@@ -364,3 +366,23 @@ async def test_a_dial_that_a_proxy_holds_is_made_anew_when_the_member_shows_itse
         held.close()
         await one.network.stop()
         await two.network.stop()
+
+
+@pytest.mark.parametrize("mishap", ["closed after connecting", "closed after the upgrade", "a defect"])
+async def test_no_mishap_of_one_dial_ends_the_dialling(mishap: str, monkeypatch, caplog) -> None:
+    module, name = (TCPClient, "connect") if mishap == "closed after connecting" else (network, "upgrade")
+    original = getattr(module, name)
+
+    async def once(*arguments):
+        monkeypatch.setattr(module, name, original)
+        stream = await original(*arguments)
+        stream.close()  # as Tornado does when the other side closes before the caller is woken
+        if mishap == "a defect":
+            raise KeyError(mishap)
+        return stream
+
+    monkeypatch.setattr(module, name, once)
+    async with cluster() as (one, two):
+        assert getattr(module, name) is original
+        await connected(one, two)
+    assert any(record.exc_info for record in caplog.records) == (mishap == "a defect")
