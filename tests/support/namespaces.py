@@ -6,28 +6,38 @@ import os
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import IO
 
 NAMESPACES = ("--mount", "--net", "--pid", "--uts", "--ipc")
 
 
-def boot(stack: ExitStack, script: Sequence[str | Path], below: Iterable[Path], **options: Any) -> int:
+def boot(
+    stack: ExitStack,
+    script: Sequence[str | Path],
+    below: Iterable[Path],
+    *,
+    cwd: Path | None = None,
+    env: Mapping[str, str] | None = None,
+    stderr: IO[str] | None = None,
+) -> int:
     """Run a shell script as process 1 of a new machine; return the id that it prints, its own outside, when it is up.
 
     Args:
         stack: ends the machine.
         script: the file and its arguments.
         below: control groups; the machine gets a new one below each.
-        options: for ``subprocess.Popen``.
+        cwd: where the script runs.
+        env: its variables.
+        stderr: where its complaints go.
     """
     entering = "".join(f"echo $$ > '{_new_cgroup(stack, parent)}/cgroup.procs'; " for parent in below)
     command = ["sh", "-ec", entering + 'exec "$@"', "sh", "setpriv", "--pdeathsig=KILL"]
     command += ["unshare", *NAMESPACES, "--cgroup", "--kill-child", "sh", *map(str, script)]
     process = stack.enter_context(
-        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, **options)
+        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, cwd=cwd, env=env)
     )
     assert process.stdout is not None
     line = process.stdout.readline()

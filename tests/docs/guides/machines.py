@@ -88,6 +88,14 @@ def wheels() -> Path:
     return folder
 
 
+def copy_checkout(folder: Path) -> None:
+    """Put what a reader needs of the project into a folder."""
+    for package in ("kvserver", "recipes", "examples"):
+        shutil.copytree(ROOT / package, folder / package, ignore=shutil.ignore_patterns("__pycache__", "join.token"))
+    for file in filter(Path.is_file, ROOT.glob("[!.]*")):
+        shutil.copy(file, folder)
+
+
 class Machine:
     """A running container, which ends with ``stack``."""
 
@@ -117,11 +125,7 @@ class Machine:
         shutil.copytree("/etc/alternatives", self.root / "etc/alternatives", symlinks=True)
         for unit in ("systemd-journald.service", "systemd-journald.socket", "systemd-journald-dev-log.socket"):
             shutil.copy(f"/lib/systemd/system/{unit}", self.root / "etc/systemd/system")
-        checkout = self.root / CHECKOUT[1:]
-        for package in ("kvserver", "recipes", "examples"):
-            shutil.copytree(ROOT / package, checkout / package, ignore=shutil.ignore_patterns("__pycache__"))
-        for file in filter(Path.is_file, ROOT.glob("[!.]*")):
-            shutil.copy(file, checkout)
+        copy_checkout(self.root / CHECKOUT[1:])
 
     def write(self, path: str, text: str) -> None:
         """Make a file; the path begins at the machine's root."""

@@ -7,11 +7,10 @@ import shutil
 from pathlib import Path
 
 from tests import CACHE
-from tests.docs.guides.machines import wheels
+from tests.docs.guides.machines import copy_checkout, wheels
 from tests.foreign.compose.steps import ComposeTrial
 from tests.foreign.containers.host import Host, booted, prepared, take
 from tests.foreign.containers.programs import Programs
-from tests.test_deployment import ROOT
 
 COMPOSE_VERSION = "2.33.0"
 IPTABLES = ("iptables", "libip4tc2", "libip6tc2", "libxtables12", "libnetfilter-conntrack3", "libnfnetlink0")
@@ -34,10 +33,7 @@ def import_base(host: Host) -> None:
 def main() -> None:
     """Run the command."""
     with prepared(PROGRAMS) as folder:
-        for name in ("kvserver", "recipes", "examples"):
-            shutil.copytree(ROOT / name, folder / "checkout" / name, ignore=shutil.ignore_patterns("join.token"))
-        for file in filter(Path.is_file, ROOT.glob("[!.]*")):
-            shutil.copy(file, folder / "checkout")
+        copy_checkout(folder / "checkout")
         own = {"XTABLES_LIBDIR": str(PROGRAMS.debian / f"usr/lib/{os.uname().machine}-linux-gnu/xtables")}
         with booted(folder, Path(__file__).with_name("services.sh"), PROGRAMS.environment(folder) | own) as host:
             import_base(host)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.docs.guides.reader import blocks
-from tests.foreign.containers.host import Host, Steps
+from tests.foreign.containers.host import Host, Steps, voters_in
 from tests.foreign.control_plane.api import attempts
 from tests.test_deployment import CONTAINERFILE, DEPLOY
 
@@ -79,8 +79,7 @@ class ComposeTrial:
 
     def _voters(self) -> dict[str, str]:
         """Return the ids of the voters by name."""
-        rows = (line.split(", ") for line in self._run(f"{COMPOSE} exec node1 kvctl member list").splitlines())
-        return {row[2]: row[0] for row in rows if row[5] == "false"}
+        return voters_in(self._run(f"{COMPOSE} exec node1 kvctl member list"))
 
     def _checked(self) -> str:
         """Write through each published port with the first certificate, and find all earlier writes there."""

@@ -84,6 +84,12 @@ def booted(folder: Path, services: Path, environment: Mapping[str, str]) -> Iter
         yield Host(folder, boot(stack, script, cgroups.values(), cwd=folder, env=environment, stderr=log), environment)
 
 
+def voters_in(member_list: str) -> dict[str, str]:
+    """Return the ids of the voters by name, from what ``kvctl member list`` has printed."""
+    rows = (line.split(", ") for line in member_list.splitlines())
+    return {row[2]: row[0] for row in rows if row[5] == "false"}
+
+
 def take(steps: Steps) -> None:
     """Take the steps, and print the time and the outcome of each."""
     for title, step in steps.items():

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from tests.docs.guides.reader import blocks
-from tests.foreign.containers.host import Host, Steps
+from tests.foreign.containers.host import Host, Steps, voters_in
 from tests.foreign.control_plane.api import attempts
 from tests.test_deployment import DEPLOY
 
@@ -115,8 +115,7 @@ class StatefulSetTrial:
 
     def _voters(self) -> dict[str, str]:
         """Return the ids of the voters by name; none while the first pod does not answer."""
-        rows = (line.split(", ") for line in self._node.attempt(f"{KVCTL} member list").stdout.splitlines())
-        return {row[2]: row[0] for row in rows if row[5] == "false"}
+        return voters_in(self._node.attempt(f"{KVCTL} member list").stdout)
 
     def _written(self) -> list[str]:
         return self._node.run("kubectl logs writer").splitlines()
