@@ -23,7 +23,10 @@ FIRST = "7c9e6f3"
 SECOND = "0abf4b2"
 """The commit of 0.2.0."""
 
-RELEASES = (FIRST, SECOND)
+THIRD = "16f5236"
+"""The commit of 0.3.0, which reports its version as 0.2.0."""
+
+RELEASES = (FIRST, SECOND, THIRD)
 
 
 @cache
