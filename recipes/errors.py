@@ -232,11 +232,29 @@ def client_error(code: int, message: str) -> ClientError:
     return ClientError(code, message)
 
 
-def may_pass(error: ClientError) -> bool:
-    """Return whether the same call may succeed later: no server answered, or the servers had no room for it."""
-    return isinstance(error, UnavailableError | DeadlineExceededError | OutcomeUnknownError) or (
-        error.code == Code.RESOURCE_EXHAUSTED
+def is_outage(error: BaseException) -> bool:
+    """Return whether a request failed because no server responded, or none could serve it."""
+    return isinstance(error, UnavailableError | DeadlineExceededError | OutcomeUnknownError)
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether the same request may succeed later: after an outage, an overload or a full store.
+
+    >>> is_transient(ClientError(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"))
+    True
+    >>> is_transient(ClientError(Code.RESOURCE_EXHAUSTED, "grpc: received message larger than max (9 vs. 4)"))
+    False
+    """
+    return is_outage(error) or (
+        isinstance(error, ClientError)
+        and error.code == Code.RESOURCE_EXHAUSTED
+        and "larger than max" not in error.message  # gRPC's size limits share the code, and waiting does not help
     )
+
+
+def may_pass(error: ClientError) -> bool:
+    """Return :func:`is_transient` of an error; this is its name in earlier releases."""
+    return is_transient(error)
 
 
 def may_have_written(error: RecipeError) -> bool:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import threading
 from collections.abc import Callable
@@ -28,12 +27,12 @@ from kvserver.proto import rpc_pb2
 from recipes._base.arguments import check_client, duration, whole_seconds
 from recipes._base.functions import check_function, tell
 from recipes._base.lifecycle import Openable, any_thread
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import LeaseClock, SessionState, now
 from recipes.client.forking import tell_after_fork
 from recipes.client.in_time import closing, opening
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
+from recipes.client.retry import Retry, is_transient
 from recipes.client.safe_writes import shielded
 from recipes.client.types import unnamed_leases
 from recipes.errors import (
@@ -274,7 +273,7 @@ class Session(Openable):
     async def _grant(self, timeout: float) -> None:
         """Grant the lease, under an id chosen here: a repeated attempt recognises an earlier one, or takes it back."""
         deadline = now() + timeout
-        backoff = Backoff()
+        retry = Retry(logger, "lease grant", seconds=timeout)
         first_sent_at = 0.0
         while True:
             sent_at = now()
@@ -304,7 +303,7 @@ class Session(Openable):
                 self._hub().revoke_soon(self._lease_id, self.ttl)  # too old to be kept alive in time
                 self._lease_id = new_lease_id()
                 first_sent_at = 0.0
-            await asyncio.sleep(min(backoff.next(), max(0.0, deadline - now())))
+            await retry.backoff()
         self._clock = LeaseClock(ttl, sent_at)
         self._keeper = LeaseKeeper(self._lease_id, self._clock, self._notify)
         self._hub().add(self._keeper)
@@ -373,23 +372,34 @@ def attempt_seconds(left: float) -> float:
     return left - left % 0.25 if left > 1 else max(ATTEMPT_SECONDS_MIN, left)
 
 
-class Attempts(Backoff):
-    """Attempts at something that makes sense only while a session lives.
+class Attempts(Retry):
+    """Retries of something that makes sense only while a session lives: no backoff or request outlasts it.
+
+    The loop has to check the session before each attempt.
 
     Args:
         session: The session.
-        seconds: How long to go on at most; as long as the session lives when None.
+        what: The subject of log messages; defaults to the session.
+        on: Which errors are retried.
+        seconds: How long to keep retrying; defaults to as long as the session lives.
     """
 
-    __slots__ = ("_deadline", "_session")
+    __slots__ = ("_session",)
 
-    def __init__(self, session: Session, seconds: float | None = None) -> None:
-        super().__init__(session.client._core.rng)
+    def __init__(
+        self,
+        session: Session,
+        what: object = None,
+        *,
+        on: Callable[[BaseException], bool] = is_transient,
+        seconds: float | None = None,
+    ) -> None:
+        super().__init__(logger, session if what is None else what, on=on, seconds=seconds)
         self._session = session
-        self._deadline = math.inf if seconds is None else now() + seconds
 
     @property
-    def _remaining(self) -> float:
+    def remaining(self) -> float:
+        """Seconds until the session or the time allowed ends."""
         return min(self._session.remaining, self._deadline - now())
 
     @property
@@ -400,8 +410,6 @@ class Attempts(Backoff):
     @property
     def timeout(self) -> float:
         """How many seconds the next attempt may take."""
-        return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self._remaining))
+        return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self.remaining))
 
-    async def pause(self) -> None:
-        """Pause, but not beyond the end."""
-        await asyncio.sleep(max(0.0, min(self.next(), self._remaining)))
+    pause = Retry.backoff

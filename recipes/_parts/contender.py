@@ -169,7 +169,7 @@ class Contender(LeasedKey):
         return self._turn.obstacle([RangeResult(answer.response_range, cut) for answer in answers], self.token)
 
     async def _enter(self, seconds: float | None) -> bool:
-        attempts = Attempts(self._session, seconds)
+        attempts = Attempts(self._session, seconds=seconds)
         turn, namespace = self._turn, self._client.namespace
         counts = turn.stride > 0 or (self._is_mutex and is_crowded(self._client, self._prefix))
         request = self._if_unchanged()
@@ -477,7 +477,7 @@ class Contender(LeasedKey):
         """Remove the key again if an attempt whose answer was lost arrives after all."""
         self.deleted = False
         until = now() + LATE_SECONDS
-        attempts = Attempts(self._session, LATE_SECONDS)
+        attempts = Attempts(self._session, seconds=LATE_SECONDS)
         self._session.add_listener(self._session_changed)
         try:
             while self._unknown and now() < until and self._session.state is not SessionState.LOST:

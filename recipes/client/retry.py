@@ -1,0 +1,147 @@
+"""The retry policy: which errors are transient, and exponential backoff with jitter.
+
+Every loop that repeats a failed request uses :class:`Retry`. To repeat one call until it succeeds::
+
+    worker = await Retry(logger, f"worker {name!r}").call(open_worker)
+
+A loop with more to do hands its errors to :meth:`Retry.after`, which re-raises a permanent error, and logs a transient
+one and backs off::
+
+    retry = Retry(logger, f"job {name!r}", stop=closed)
+    while not closed.is_set():
+        try:
+            await step()
+        except ClientError as error:
+            await retry.after(error)
+        else:
+            retry.reset()
+
+A loop that has to survive every error calls ``await retry.backoff(error)`` instead. A call whose caller should hear of
+a full store immediately passes ``on=is_outage``. :class:`recipes.session.Attempts` is a :class:`Retry` that a session
+bounds.
+
+The two predicates are defined beside the error tree, since applications use them too, and imported from here.
+
+A write of unknown outcome counts as transient, so only retry reads and idempotent writes this way. Other writes go
+through :func:`recipes.client.safe_writes.commit_once`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from recipes.client.clock import now
+from recipes.errors import ClientError, is_outage, is_transient
+
+__all__ = ["BACKOFF_SECONDS_MAX", "Retry", "backoff_seconds", "is_outage", "is_transient"]
+
+T = TypeVar("T")
+
+BACKOFF_SECONDS_MIN = 0.02
+BACKOFF_SECONDS_MAX = 2.0
+"""The backoff doubles between these, with jitter of up to half: after an outage a thousand clients do not arrive
+together, and none waits long for a server that is back."""
+
+_JITTER = random.SystemRandom()  # forked workers and programs that seed `random` must not retry in step
+
+
+def backoff_seconds(failures: int, rng: random.Random = _JITTER, most: float = BACKOFF_SECONDS_MAX) -> float:
+    """Return the delay after so many consecutive failures.
+
+    >>> [round(backoff_seconds(failures, random.Random(7)), 3) for failures in (0, 1, 2, 3, 99)]
+    [0.0, 0.013, 0.026, 0.053, 1.324]
+    """
+    if not failures:
+        return 0.0
+    return min(most, BACKOFF_SECONDS_MIN * (1 << min(failures - 1, 16))) * (0.5 + 0.5 * rng.random())
+
+
+class Retry:
+    """The retry state of one loop.
+
+    Args:
+        logger: Where failures are logged, as ``<what>: <error>; retrying``.
+        what: The subject of those messages.
+        level: The log level of the first failure in a row; the following ones are logged at INFO. A full or overloaded
+            store is a warning the first time in any case.
+        on: Which errors :meth:`after` and :meth:`call` retry.
+        seconds: How long to keep retrying; no limit by default.
+        stop: Cuts the backoff short when set. The loop has to check it too.
+    """
+
+    __slots__ = ("_deadline", "_failures", "_level", "_logger", "_on", "_stop", "_warned", "_what")
+
+    def __init__(
+        self,
+        logger: logging.Logger,
+        what: object,
+        *,
+        level: int = logging.INFO,
+        on: Callable[[BaseException], bool] = is_transient,
+        seconds: float | None = None,
+        stop: asyncio.Event | None = None,
+    ) -> None:
+        self._logger = logger
+        self._what = what
+        self._level = level
+        self._on = on
+        self._deadline = math.inf if seconds is None else now() + seconds
+        self._stop = stop
+        self._failures = 0
+        self._warned = False
+
+    @property
+    def remaining(self) -> float:
+        """Seconds left for further attempts."""
+        return self._deadline - now()
+
+    async def call(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of ``attempt()``, repeated after each transient error.
+
+        Raises:
+            ClientError: A permanent error; or the last transient one, when the time is up or ``stop`` is set.
+        """
+        while True:
+            try:
+                return await attempt()
+            except ClientError as error:
+                await self.after(error)
+                if self.remaining <= 0 or (self._stop is not None and self._stop.is_set()):
+                    raise
+
+    async def after(self, error: Exception) -> None:
+        """Back off after a transient error. Raise the error if it is permanent, or if the time is up."""
+        if not self._on(error) or now() >= self._deadline:
+            raise error
+        await self.backoff(error)
+
+    async def backoff(self, error: Exception | None = None) -> None:
+        """Count a failure of any kind, log its error if there is one, and sleep; never beyond the deadline."""
+        if error is not None:
+            self._log(error)
+        self._failures += 1
+        seconds = max(0.0, min(backoff_seconds(self._failures), self.remaining))
+        if self._stop is None:
+            await asyncio.sleep(seconds)
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stop.wait()
+
+    def reset(self) -> None:
+        """Start again with the shortest backoff, after a success."""
+        self._failures = 0
+        self._warned = False
+
+    def _log(self, error: Exception) -> None:
+        level = logging.WARNING if is_transient(error) and not is_outage(error) else self._level
+        if level > logging.INFO and self._warned:
+            level = logging.INFO
+        self._warned |= level > logging.INFO
+        self._logger.log(level, "%s: %s; retrying", self._what, error)

@@ -1,0 +1,97 @@
+"""The retry policy: what is retried, for how long, and what is logged."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from unittest.mock import AsyncMock
+
+import pytest
+
+from kvserver.errors import Code
+from recipes.client import retry as policy
+from recipes.client.retry import Retry, is_outage, is_transient
+from recipes.errors import (
+    NO_SPACE_TEXT,
+    ClientError,
+    CompactedError,
+    DeadlineExceededError,
+    LeaseNotFoundError,
+    OutcomeUnknownError,
+    SessionLostError,
+    UnavailableError,
+    may_pass,
+)
+
+logger = logging.getLogger(__name__)
+
+DOWN = UnavailableError("no server")
+FULL = ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+DENIED = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+
+
+@pytest.fixture
+def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The failure count at each backoff, which takes no time."""
+    counts: list[int] = []
+    monkeypatch.setattr(policy, "backoff_seconds", lambda count: counts.append(count) or 0.0)
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("error", "outage", "transient"),
+    [
+        (DOWN, True, True),
+        (DeadlineExceededError("late"), True, True),
+        (OutcomeUnknownError(Code.UNAVAILABLE, "reset"), True, True),
+        (FULL, False, True),
+        (ClientError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"), False, True),
+        (ClientError(Code.RESOURCE_EXHAUSTED, "grpc: received message larger than max (9 vs. 4)"), False, False),
+        (DENIED, False, False),
+        (CompactedError(), False, False),
+        (LeaseNotFoundError(), False, False),
+        (SessionLostError("gone"), False, False),
+    ],
+)
+def test_errors_are_classified(error, outage, transient):
+    assert (is_outage(error), is_transient(error), may_pass(error)) == (outage, transient, transient)
+
+
+@pytest.mark.asyncio
+async def test_a_call_is_repeated_until_it_succeeds_and_a_full_store_is_one_warning(failures, caplog):
+    caplog.set_level(logging.INFO, __name__)
+    assert await Retry(logger, "job").call(AsyncMock(side_effect=[DOWN, FULL, FULL, 7])) == 7
+    assert failures == [1, 2, 3]
+    assert [record.levelname for record in caplog.records] == ["INFO", "WARNING", "INFO"]
+    assert caplog.messages[0] == "job: no server [UNAVAILABLE]; retrying"
+
+
+@pytest.mark.parametrize(("options", "error"), [({}, DENIED), ({"on": is_outage}, FULL), ({"seconds": 0}, DOWN)])
+@pytest.mark.asyncio
+async def test_what_is_not_retried_is_raised_without_a_backoff(failures, options, error):
+    with pytest.raises(ClientError) as raised:
+        await Retry(logger, "job", **options).call(AsyncMock(side_effect=[error, 7]))
+    assert (raised.value, failures) == (error, [])
+
+
+@pytest.mark.asyncio
+async def test_a_success_resets_the_backoff_and_the_warning(failures, caplog):
+    caplog.set_level(logging.INFO, __name__)
+    retry = Retry(logger, "job", level=logging.WARNING)
+    await retry.after(DOWN)
+    await retry.backoff(DENIED)
+    retry.reset()
+    await retry.after(DOWN)
+    assert failures == [1, 2, 1]
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO", "WARNING"]
+
+
+@pytest.mark.parametrize("limit", ["stop", "seconds"])
+@pytest.mark.asyncio
+async def test_a_long_backoff_is_cut_short(monkeypatch, limit):
+    monkeypatch.setattr(policy, "backoff_seconds", lambda _: 1e6)
+    stop = asyncio.Event()
+    asyncio.get_running_loop().call_soon(stop.set)
+    retry = Retry(logger, "job", stop=stop) if limit == "stop" else Retry(logger, "job", seconds=0.05)
+    with pytest.raises(UnavailableError):
+        await retry.call(AsyncMock(side_effect=DOWN))
