@@ -210,6 +210,12 @@ WINDOWS_SOCKETS_MAX = 512
 REFUSED_CONNECTION_LOGS_PER_SECOND = 10
 """Log lines about connections that were no client's; a scanner must not fill the disk."""
 
+MEMORY_BASE_BYTES = 64 * 1024 * 1024
+"""The part of the memory budget that the interpreter, its modules and the connections take."""
+
+MEMORY_BUDGET_BYTES_MIN = 80 * 1024 * 1024
+"""The smallest memory budget: it leaves the store about 6 MiB."""
+
 PENDING_PROPOSALS_MAX = 100_000
 """Writes that wait for the disk: about a second's worth at full speed; more than that is "too many requests"."""
 

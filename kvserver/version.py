@@ -2,7 +2,8 @@
 
 Clients and tools parse the etcd version to choose features, so it names a release that the differential tests compare
 with. The *cluster version* is what all members understand: ``3.7.0`` for members of 3.7.4. It only grows; see
-``node.core.cluster_version``.
+``node.core.cluster_version``. Between members a version also carries the data format, from format 4 on, as build
+metadata: ``3.7.0+4``. Releases before that ignore the suffix, and clients never see it.
 """
 
 from __future__ import annotations
@@ -11,6 +12,9 @@ from kvserver import __version__
 
 KVSERVER_VERSION = __version__
 ETCD_VERSION = "3.7.4"
+DATA_FORMAT = 4
+PEER_VERSION = f"{ETCD_VERSION}+{DATA_FORMAT}"
+"""The release that this member reports to the other members."""
 
 OLDEST_CLUSTER_VERSION = "3.5.0"
 """What the oldest release says that a member can share a cluster with."""
@@ -19,11 +23,33 @@ OLDEST_CLUSTER_VERSION = "3.5.0"
 def cluster_version_of(release: str) -> str:
     """Return the newest cluster version that a release understands.
 
-    >>> cluster_version_of("3.7.4")
-    '3.7.0'
+    >>> cluster_version_of("3.7.4"), cluster_version_of("3.7.4+4")
+    ('3.7.0', '3.7.0+4')
     """
     major, minor = numbers(release)
-    return f"{major}.{minor}.0"
+    _, plus, data_format = release.partition("+")
+    return f"{major}.{minor}.0{plus}{data_format}"
+
+
+def rank(version: str) -> tuple[int, int, int]:
+    """Return what orders versions between members: major, minor, and the data format if there is one.
+
+    >>> rank("3.7.4") < rank("3.7.0+4") < rank("3.8.0+4")
+    True
+
+    Raises:
+        ValueError: it is no version.
+    """
+    return *numbers(version), int(version.partition("+")[2] or 0)
+
+
+def for_clients(version: str) -> str:
+    """Return a version without its data format.
+
+    >>> for_clients("3.7.0+4")
+    '3.7.0'
+    """
+    return version.partition("+")[0]
 
 
 def numbers(version: str) -> tuple[int, int]:
@@ -45,5 +71,5 @@ def version_page(agreed: str) -> dict[str, str]:
     Args:
         agreed: the cluster version; empty when there is none yet.
     """
-    cluster = agreed or "not_decided"
+    cluster = for_clients(agreed) or "not_decided"
     return {"etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": cluster, "kvserver": KVSERVER_VERSION}

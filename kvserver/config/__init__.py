@@ -16,7 +16,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvserver.config import checks, sources, tls
-from kvserver.config.options import DEFAULT_NAME, DEFAULT_PEER_URL, FLAGS, PROGRESS_INTERVAL_SECONDS, Options
+from kvserver.config.options import (
+    DEFAULT_NAME,
+    DEFAULT_PEER_URL,
+    FLAGS,
+    PROGRESS_INTERVAL_SECONDS,
+    RETENTION_NOT_SET,
+    Options,
+)
 from kvserver.config.sources import nearest
 from kvserver.flags import (
     IGNORED,
@@ -138,6 +145,13 @@ class Config(Options):
     def auto_compaction_revisions(self) -> int:
         """Auto compaction by revision: how many are kept; 0 when off."""
         return int(self.auto_compaction_retention) if self.auto_compaction_mode == "revision" else 0
+
+    @property
+    def compacts_under_pressure(self) -> bool:
+        """Whether history is compacted when space is short: under the policy ``auto``, unless the retention is 0."""
+        is_zero = not (self.auto_compaction_period_seconds or self.auto_compaction_revisions)
+        is_set = not isinstance(self.auto_compaction_retention, type(RETENTION_NOT_SET))
+        return self.space_policy == "auto" and not (is_set and is_zero)
 
     @property
     def peer_listen_urls(self) -> tuple[str, ...]:

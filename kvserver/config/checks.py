@@ -9,7 +9,7 @@ from typing import cast
 
 from kvserver import limits
 from kvserver.config import joining, tls
-from kvserver.config.options import LOG_LEVELS, Options
+from kvserver.config.options import LOG_LEVELS, SPACE_POLICIES, Options
 from kvserver.errors import ConfigError
 from kvserver.flags import Flag, address_of, parse_duration, parse_initial_cluster, parse_url
 from kvserver.security.settings import VERSIONS
@@ -28,10 +28,9 @@ def validate(config: Options) -> None:
         if flag is None:
             continue
         value, name = getattr(config, spec.name), spec.name.replace("_", "-")
-        if type(value) is not type(spec.default) and not (isinstance(spec.default, float) and type(value) is int):
-            raise ConfigError(
-                f"--{name} must be given as {type(spec.default).__name__}, not {type(value).__name__} ({value!r})"
-            )
+        expected = str if isinstance(spec.default, str) else type(spec.default)
+        if type(value) not in (expected, type(spec.default)) and not (expected is float and type(value) is int):
+            raise ConfigError(f"--{name} must be given as {expected.__name__}, not {type(value).__name__} ({value!r})")
         _check_text(name, value)
         if flag.refusal and value != spec.default:
             raise ConfigError(f"--{name}={_shown(value)} is not supported: {flag.refusal}")
@@ -47,6 +46,7 @@ def validate(config: Options) -> None:
     _check_choice("log-level", config.log_level, LOG_LEVELS)
     _check_choice("log-format", config.log_format, ("", "json", "console"))
     _check_choice("metrics", config.metrics, ("basic", "extensive"))
+    _check_choice("space-policy", config.space_policy, SPACE_POLICIES)
     _check_choice("tls-min-version", config.tls_min_version, tuple(VERSIONS))
     _check_choice("tls-max-version", config.tls_max_version, ("", *VERSIONS))
     joining.check(config)
@@ -151,6 +151,11 @@ def _check_sizes(config: Options) -> None:
         )
     if config.quota_backend_bytes < 0:
         raise ConfigError(f"--quota-backend-bytes must be >=0 (set to {config.quota_backend_bytes})")
+    if config.memory_budget_bytes and config.memory_budget_bytes < limits.MEMORY_BUDGET_BYTES_MIN:
+        raise ConfigError(
+            f"--memory-budget-bytes={config.memory_budget_bytes} is too small: it covers the whole process, which "
+            f"needs at least {limits.MEMORY_BUDGET_BYTES_MIN}; to limit the data, use --quota-backend-bytes"
+        )
     if not 4 <= config.bcrypt_cost <= 31:
         raise ConfigError(f"--bcrypt-cost must be from 4 to 31 (set to {config.bcrypt_cost})")
 

@@ -35,6 +35,14 @@ DEFAULT_CLIENT_URL = "http://localhost:2379"
 DEFAULT_PEER_URL = "http://localhost:2380"
 LOG_LEVELS = ("debug", "info", "warn", "error", "panic", "fatal")
 PROGRESS_INTERVAL_SECONDS = 600.0
+SPACE_POLICIES = ("auto", "etcd")
+
+
+class _NotSet(str):
+    """A default that can be told from the same text given explicitly."""
+
+
+RETENTION_NOT_SET: str = _NotSet("0")
 
 
 # Only ``Config`` is ever made, and gets its methods from its own decorator; with so many fields they take a while.
@@ -86,7 +94,19 @@ class Options:
         idle="those that a kept snapshot needs are kept",
     )
     quota_backend_bytes: int = flag(
-        0, parse_unsigned, MEMBER, "Raise alarms when the store exceeds the given size in bytes (0 is 2 GiB)."
+        0, parse_unsigned, MEMBER, "Size limit of the store in bytes, history included (0 is 2 GiB)."
+    )
+    memory_budget_bytes: int = flag(
+        0,
+        parse_unsigned,
+        MEMBER,
+        "Memory that the process may use (0 is the lowest of cgroup limit, RLIMIT_AS and physical memory).",
+    )
+    space_policy: str = flag(
+        "auto",
+        one_of(*SPACE_POLICIES),
+        MEMBER,
+        "When the store fills up: 'auto' compacts, keeps a reserve and recovers by itself; 'etcd' stops writes.",
     )
     max_txn_ops: int = flag(
         limits.TXN_OPERATIONS_MAX, parse_unsigned, MEMBER, "Maximum number of operations permitted in a transaction."
@@ -185,7 +205,11 @@ class Options:
         "periodic", parse_text, CLUSTERING, "Interpret 'auto-compaction-retention' as one of: periodic|revision."
     )
     auto_compaction_retention: str = flag(
-        "0", parse_text, CLUSTERING, "Auto compaction retention: hours or a duration, or revisions; 0 disables."
+        RETENTION_NOT_SET,
+        parse_text,
+        CLUSTERING,
+        "Auto compaction retention: hours or a duration, or revisions. An explicit 0 disables all automatic "
+        "compaction, also when space is short.",
     )
 
     cert_file: str = flag("", parse_text, SECURITY, "Path to the client server TLS cert file.")

@@ -79,7 +79,7 @@ from kvserver.proto.rpc_pb2 import (
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.raft import ConfChange
 from kvserver.runtime import Clock, Rng
-from kvserver.version import ETCD_VERSION, OLDEST_CLUSTER_VERSION, numbers
+from kvserver.version import ETCD_VERSION, OLDEST_CLUSTER_VERSION, for_clients, numbers
 
 EMPTY_STORE_BYTES = 20480
 """The size that Status tells of an empty store: etcdctl divides by it."""
@@ -721,7 +721,7 @@ class NodeService:
     @property
     def cluster_version(self) -> str:
         """The version that the members agreed on; empty when there is none yet."""
-        return self._machine.membership.cluster_version
+        return for_clients(self._machine.membership.cluster_version)
 
     @property
     def leader_id(self) -> int:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from kvserver.flags import parse_urls
 from kvserver.node.core.cluster_version import is_too_old
 from kvserver.peer.codec import PROTOCOL
-from kvserver.version import ETCD_VERSION
+from kvserver.version import PEER_VERSION
 
 MESSAGES_PATH = "/kvserver/messages"
 """Where a connection for messages and questions begins."""
@@ -44,7 +44,7 @@ class Caller(NamedTuple):
     member_id: int
     peer_urls: tuple[str, ...]
     release: str
-    """The etcd release that it follows."""
+    """The etcd release that it follows, and its data format."""
 
 
 class Identity(NamedTuple):
@@ -63,7 +63,7 @@ class Identity(NamedTuple):
             _FROM: f"{self.member_id:x}",
             _TO: f"{to_id:x}",
             _URLS: ",".join(self.peer_urls),
-            _VERSION: ETCD_VERSION,
+            _VERSION: PEER_VERSION,
         }
 
     def check(self, headers: Mapping[str, str], is_removed: Callable[[int], bool], agreed: str) -> Caller:

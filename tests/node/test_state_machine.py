@@ -299,7 +299,7 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"format": 4}, "here: snapshot format 4, this version reads up to 3"),
+        ({"format": 5}, "here: snapshot format 5, this version reads up to 4"),
         ({"format": 2}, "here: the snapshot's header is not of this format"),
         ({"format": 2, "auth": {"users": []}}, "here: the snapshot's users are not of this format"),
         ({"cluster_id": "64"}, "here: the snapshot is of cluster 64, the log of cluster 63: .* put together from two"),

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvserver.version import OLDEST_CLUSTER_VERSION, cluster_version_of, numbers
+from kvserver.version import OLDEST_CLUSTER_VERSION, cluster_version_of, rank
 
 USERS_VERSION = "3.7.0"
 """The first cluster version whose members know users and roles."""
+
+FORMAT_4_VERSION = "3.7.0+4"
+"""The first one whose members know space budgets, the reserve and lease checkpoints."""
 
 ReleaseOf = Callable[[int], str]
 """Returns the release that a member runs, as far as is known; empty if it has not been heard of."""
@@ -32,8 +35,8 @@ def next_version(agreed: str, releases: Iterable[str]) -> str:
     known = list(releases)
     lowest = OLDEST_CLUSTER_VERSION
     if all(known):
-        lowest = cluster_version_of(min(known, key=numbers))
-    return lowest if not agreed or numbers(lowest) > numbers(agreed) else ""
+        lowest = cluster_version_of(min(known, key=rank))
+    return lowest if not agreed or rank(lowest) > rank(agreed) else ""
 
 
 def knows_users(agreed: str) -> bool:
@@ -43,6 +46,15 @@ def knows_users(agreed: str) -> bool:
     (False, False, True)
     """
     return not is_too_old(agreed or OLDEST_CLUSTER_VERSION, USERS_VERSION)
+
+
+def knows_format_4(agreed: str) -> bool:
+    """Return whether the entry kinds and snapshot fields of data format 4 may be used.
+
+    >>> knows_format_4(""), knows_format_4("3.7.0"), knows_format_4("3.7.0+4")
+    (False, False, True)
+    """
+    return not is_too_old(agreed or OLDEST_CLUSTER_VERSION, FORMAT_4_VERSION)
 
 
 def can_know_users(releases: Iterable[str]) -> bool:
@@ -59,4 +71,4 @@ def can_know_users(releases: Iterable[str]) -> bool:
 
 def is_too_old(release: str, agreed: str) -> bool:
     """Return whether a member of a release may no longer take part in a cluster that agreed on a version."""
-    return bool(agreed) and numbers(release) < numbers(agreed)
+    return bool(agreed) and rank(release) < rank(agreed)

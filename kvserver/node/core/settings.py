@@ -20,6 +20,11 @@ class EngineSettings:
     lease_revokes_per_tick: int
     election_timeout_seconds: float
     quota_bytes: int
+    space_policy: str = "etcd"
+    """``auto`` or ``etcd``."""
+    memory_bytes: int = 0
+    """What the whole process may use; 0 if that is unknown."""
+    compacts_under_pressure: bool = False
     auto_compaction_period_seconds: float = 0.0
     auto_compaction_revisions: int = 0
     election_ticks: int = 10

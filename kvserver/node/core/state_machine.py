@@ -41,7 +41,7 @@ from kvserver.mvcc.requests import (
 )
 from kvserver.mvcc.txn import Txn, has_put, is_long
 from kvserver.node.core import formats
-from kvserver.node.core.cluster_version import is_too_old, knows_users
+from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_users
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.transport import Done, Result
@@ -73,6 +73,8 @@ SNAPSHOT_FORMAT_WITH_USERS = 2
 """Members of a release without users refuse it, rather than serve everything to everybody."""
 SNAPSHOT_FORMAT_WITH_SETTINGS = 3
 """Members of a release without join tokens refuse it, rather than forget them. It may have users too."""
+SNAPSHOT_FORMAT_4 = 4
+"""Written once the cluster version allows it: it may have space budgets and lease checkpoints, and all of the above."""
 
 _REFUSED_WHEN_CORRUPT = (
     formats.PUT,
@@ -150,8 +152,9 @@ class StateHeader:
         users = {} if self.auth is None else {"auth": self.auth}
         settings = {"settings": dict(self.membership.settings)} if self.membership.settings else {}
         without_settings = SNAPSHOT_FORMAT_WITH_USERS if users else SNAPSHOT_FORMAT
+        before_4 = SNAPSHOT_FORMAT_WITH_SETTINGS if settings else without_settings
         return {
-            "format": SNAPSHOT_FORMAT_WITH_SETTINGS if settings else without_settings,
+            "format": SNAPSHOT_FORMAT_4 if knows_format_4(self.membership.cluster_version) else before_4,
             "index": self.index,
             "term": self.term,
             "cluster_id": f"{self.cluster_id:x}",
@@ -178,10 +181,9 @@ class StateHeader:
         """
         try:
             fields = orjson.loads(chunk)
-            if fields["format"] not in (SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_WITH_USERS, SNAPSHOT_FORMAT_WITH_SETTINGS):
+            if fields["format"] not in range(SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_4 + 1):
                 raise DataDirError(
-                    f"{name}: snapshot format {fields['format']!r}, this version reads up to "
-                    f"{SNAPSHOT_FORMAT_WITH_SETTINGS}"
+                    f"{name}: snapshot format {fields['format']!r}, this version reads up to {SNAPSHOT_FORMAT_4}"
                 )
             members = [MemberMessage.FromString(bytes.fromhex(text)) for text in fields["members"]]
             state = fields["conf_state"]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import ceil
 
-from kvserver import limits
+from kvserver import limits, memory_limit
 from kvserver.config import Config
 from kvserver.errors import KvError
 from kvserver.node.core.engine import Engine
@@ -25,7 +25,7 @@ from kvserver.raft import ConfChange, EntryType, InitialState, RawNode, Snapshot
 from kvserver.raft import Config as RaftConfig
 from kvserver.runtime import Rng
 from kvserver.storage import FileSystem, Snapshotter
-from kvserver.version import ETCD_VERSION, cluster_version_of
+from kvserver.version import PEER_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +87,7 @@ def _build_engine(
     heartbeat_ms = config.heartbeat_interval
     election_ticks = max(1, config.election_timeout // heartbeat_ms)
     ticks_per_second = 1000 / heartbeat_ms
+    memory_bytes = _memory_bytes(config)
     headers = HeaderEncoder(identity.cluster_id, identity.member_id)
     machine = StateMachine(
         headers,
@@ -124,13 +125,16 @@ def _build_engine(
     headers.set_term(raft.term)
     settings = EngineSettings(
         name=config.name,
-        cluster_version=cluster_version_of(ETCD_VERSION),
+        cluster_version=cluster_version_of(PEER_VERSION),
         snapshot_count=config.snapshot_count,
         snapshot_catchup_entries=config.snapshot_catchup_entries,
         request_timeout_ticks=ceil(config.request_timeout_seconds * ticks_per_second),
         lease_revokes_per_tick=max(1, round(limits.LEASE_REVOKES_PER_SECOND / ticks_per_second)),
         election_timeout_seconds=config.election_timeout / 1000,
         quota_bytes=config.quota_bytes,
+        space_policy=config.space_policy,
+        memory_bytes=memory_bytes,
+        compacts_under_pressure=config.compacts_under_pressure,
         auto_compaction_period_seconds=config.auto_compaction_period_seconds,
         auto_compaction_revisions=config.auto_compaction_revisions,
         election_ticks=election_ticks,
@@ -138,6 +142,16 @@ def _build_engine(
         learners_max=config.max_learners,
     )
     return Engine(raft, machine, settings, member_id=identity.member_id)
+
+
+def _memory_bytes(config: Config) -> int:
+    """Return the memory that the process may use, before the state is loaded; 0 if that is unknown."""
+    if config.memory_budget_bytes:
+        return config.memory_budget_bytes
+    limit = memory_limit.detect()
+    if limit.size_bytes:
+        log.info("the memory budget is %d MiB, from %s", limit.size_bytes >> 20, limit.source)
+    return limit.size_bytes
 
 
 def _members_known(machine: StateMachine, data_dir: DataDir) -> list[Member]:
