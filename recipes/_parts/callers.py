@@ -8,18 +8,35 @@ import threading
 from contextvars import ContextVar
 from typing import Any
 
+from recipes.client.background import on_background_thread
+
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
-"""Who calls, where that is not the running task: one that calls through another loop's tasks sets it to itself."""
+"""The blocking caller on whose behalf code runs on the background loop.
+
+It counts on that loop only: every task and thread that copies the context would otherwise be the same holder."""
+
+
+class _ThreadState(threading.local):
+    stand_in: threading.Thread | None = None
+
+
+this_thread = _ThreadState()
+"""``stand_in`` holds locks in place of a pooled thread, while that runs one function."""
+
+
+def blocking_caller() -> threading.Thread:
+    """Return who holds what blocking code acquires on this thread now."""
+    return this_thread.stand_in or threading.current_thread()
 
 
 def current_caller() -> object:
     """Return who acquires and holds: the running task, or the thread of a blocking caller."""
-    if (who := caller.get()) is not None:
+    if (who := caller.get()) is not None and on_background_thread():
         return who
     try:
         task = asyncio.current_task()
     except RuntimeError:  # no loop runs here
-        return threading.current_thread()
+        return blocking_caller()
     if sys.version_info < (3, 12):
         while task is not None and (outer := _in_wait_for(task)) is not None:
             task = outer

@@ -32,13 +32,13 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, ca
 
 from recipes._base.arguments import in_seconds
 from recipes._base.functions import ABANDONED, ask, called_by, check_plain, perform_blocking
-from recipes._parts.callers import caller
+from recipes._parts.callers import blocking_caller, caller
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
 from recipes.client.forking import Origin
 from recipes.client.in_time import in_a_hurry
 from recipes.sync.callbacks import Lane
-from recipes.sync.threads import blocking_caller, run_on_thread
+from recipes.sync.threads import run_on_thread
 
 if TYPE_CHECKING:
     from recipes.client.client import Client

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from recipes._parts.callers import caller
+from recipes._parts.callers import this_thread
 from recipes.client.forking import after_fork_in_child
 
 IDLE_SECONDS = 2.0
@@ -40,17 +40,11 @@ class _Shift(threading.Thread):
         return self.thread is not None
 
     def perform(self, function: Callable[[], bool]) -> bool:
-        caller.set(self)
+        this_thread.stand_in = self
         try:
             return function()
         finally:
-            self.thread = None
-
-
-def blocking_caller() -> threading.Thread:
-    """Return who holds what is acquired on this thread now."""
-    thread, shift = threading.current_thread(), caller.get()
-    return shift if isinstance(shift, _Shift) and shift.thread is thread else thread
+            self.thread = this_thread.stand_in = None
 
 
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:

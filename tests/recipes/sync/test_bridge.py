@@ -14,6 +14,7 @@ from subprocess import PIPE
 
 import pytest
 
+import recipes
 from recipes.sync import Client, Lock, Registry, Session, SessionState, threads
 from recipes.sync.bridge import run, telling, working
 from recipes.sync.callbacks import THREADS_MAX
@@ -75,6 +76,28 @@ def test_work_inherits_no_lock_of_the_work_before(client: Client) -> None:
     assert run(working(lambda: lock.try_acquire() is not None and lock.held is not None)())
     assert run(working(lock.try_acquire)()) is None
     assert lock.release()
+
+
+@pytest.mark.parametrize("reentrant", [True, False])
+def test_tasks_of_a_loop_inside_work_are_separate_holders(endpoint: str, namespace: str, reentrant: bool) -> None:
+    async def contend() -> None:
+        async with recipes.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
+            lock = recipes.Lock(kv, "ledger", ttl=60, reentrant=reentrant)
+            async with lock:
+                assert await asyncio.create_task(lock.try_acquire()) is None
+
+    run(working(lambda: asyncio.run(contend()))())
+
+
+def test_threads_that_copy_the_context_of_work_are_separate_holders(client: Client) -> None:
+    lock = Lock(client, "ledger", ttl=60, reentrant=True)
+
+    def handle() -> None:
+        with lock as held:
+            assert lock.held == held
+            assert asyncio.run(asyncio.to_thread(lock.try_acquire)) is None
+
+    run(working(handle)())
 
 
 def test_work_inherits_nothing_of_work_that_failed() -> None:
