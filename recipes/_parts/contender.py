@@ -41,7 +41,7 @@ from recipes.client.clock import SessionState, now
 from recipes.client.keys import to_bytes
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import CreateRevision, Delete, Get, Txn
-from recipes.client.types import RangeResult
+from recipes.client.types import RangeResult, unnamed_leases
 from recipes.client.watch import WatchSpec
 from recipes.errors import (
     ClientError,
@@ -132,6 +132,12 @@ class Contender(LeasedKey):
 
     # entering
 
+    def _begin_entering(self) -> None:
+        self._entering = True
+        if not self.owns_session:
+            # It may be another lock's session, whose release must then revoke the lease rather than pass it on.
+            unnamed_leases.discard(self._lease_id)
+
     async def enter(self, seconds: float | None = None) -> bool:
         """Join the queue; return whether it is surely this contender's turn at once.
 
@@ -143,7 +149,7 @@ class Contender(LeasedKey):
             SizeConflictError: the others have agreed on different terms.
             ClientError: the servers refused, or did not answer within ``seconds``.
         """
-        self._entering = True
+        self._begin_entering()
         holds = await self._write(self._enter(seconds))
         self._follow(self._obstacle_revision)
         return holds
@@ -223,7 +229,7 @@ class Contender(LeasedKey):
 
         Return whether that was so. Nobody else ever waits for a failed attempt.
         """
-        self._entering = True
+        self._begin_entering()
         if holds := await self._write(self._enter_if_free()):
             self._follow(self.token)
         return holds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -71,6 +72,21 @@ async def test_keys_attached_to_it_go_at_the_release(kv: Client, by: str) -> Non
     async with Lock(kv, "x", ttl=TTL) as held:
         await kv.put("mine", "", lease=held.session if by == "session" else (await kv.range(held.key))[0].lease_id)
     assert await kv.get("mine") is None
+
+
+@pytest.mark.parametrize("kind", MAKERS)
+async def test_what_is_held_with_its_session_goes_at_the_release(kv: Client, kind: str) -> None:
+    async with AsyncExitStack() as later:
+        async with Lock(kv, "x", ttl=TTL) as held:
+            second = await later.enter_async_context(MAKERS[kind](kv, "y", session=held.session, on_lost="event"))
+        assert second.lost
+        assert not await kv.txn(when=[second.guard()])
+
+
+async def test_a_lock_tried_with_its_session_goes_at_the_release(kv: Client) -> None:
+    async with Lock(kv, "x", ttl=TTL) as held:
+        second = await Lock(kv, "y", session=held.session).try_acquire()
+    assert not await kv.txn(when=[second.guard()])
 
 
 async def test_no_session_reaches_another_lock(kv: Client) -> None:
