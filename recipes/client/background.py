@@ -1,7 +1,7 @@
-"""The process's background loop: one daemon thread with an event loop, started when first needed.
+"""The library's own threads: two daemon threads with an event loop each, started when first needed.
 
-What must go on while the application's own loop is blocked lives there: keeping leases alive, and everything of
-``recipes.sync``. After a fork the child starts its own.
+The *lease loop* only renews leases. No user code runs there, so nothing that an application blocks on can cost it a
+lock. The *background loop* runs the recipes of ``recipes.sync``. After a fork the child starts its own.
 
 When the process ends, whoever asked for it is given a moment to put things in order. ``atexit`` tells of the end,
 except in children of ``multiprocessing`` and celery, which leave by ``os._exit``; these tell in ways of their own.
@@ -37,7 +37,7 @@ class Ending(Protocol):
     """Something that has to be put in order before the process ends."""
 
     async def end(self) -> None:
-        """Do so; on the background loop."""
+        """Do so; on the lease loop."""
         ...
 
 
@@ -55,36 +55,72 @@ class _NoIdleThreads(ThreadPoolExecutor):
             executor.shutdown(wait=False)
 
 
-_lock = threading.RLock()
-_started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+class _LoopThread:
+    """An event loop on a daemon thread."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = threading.RLock()
+        self.started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, starting it if needed; safe on any thread and in a signal handler."""
+        notice_fork()
+        started = self.started
+        if started is not None:
+            return started[0]
+        with self._lock:
+            if self.started is None:
+                loop = asyncio.new_event_loop()
+                loop.set_default_executor(_NoIdleThreads())
+                thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
+                thread.start()
+                if self.started is None:
+                    self.started = (loop, thread)
+                    if _is_uwsgi_master():
+                        from recipes.client.uwsgi_master import park_during_forks
+
+                        park_during_forks(loop)
+                else:  # a signal's handler was faster, within this very thread
+                    loop.call_soon_threadsafe(loop.stop)
+            return self.started[0]
+
+    def forget(self) -> None:
+        """Forget the parent's thread after a fork, and a lock that another thread may have held."""
+        self._lock = threading.RLock()
+        if self.started is not None:
+            keep((self.started, asyncio.all_tasks(self.started[0])))
+        self.started = None
+
+    def stop(self) -> None:
+        """Stop the loop and wait briefly for its thread."""
+        if self.started is not None and not self.started[0].is_closed():
+            loop, thread = self.started
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(STOP_SECONDS_MAX)
+
+
+_leases = _LoopThread("recipes-leases")
+_background = _LoopThread("recipes-background")
 _endings: WeakSet[Ending] = WeakSet()
 _process_ends = False
 _child_end_arranged = False
 _origin = Origin()
 
 
+def lease_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop that renews leases, starting it if needed."""
+    return _leases.loop()
+
+
 def background_loop() -> asyncio.AbstractEventLoop:
-    """Return the process's background loop, starting it if need be; for any thread, and for a signal's handler."""
-    global _started
+    """Return the loop of the blocking recipes, starting it if needed; safe on any thread and in a signal handler."""
     notice_fork()
-    started = _started
+    started = _background.started
     if started is not None:
         return started[0]
-    with _lock:
-        if _started is None:
-            loop = asyncio.new_event_loop()
-            loop.set_default_executor(_NoIdleThreads())
-            thread = threading.Thread(target=_serve, args=(loop,), name="recipes-background", daemon=True)
-            thread.start()
-            if _started is None:
-                _started = (loop, thread)
-                if _is_uwsgi_master():
-                    from recipes.client.uwsgi_master import park_during_forks
-
-                    park_during_forks(loop)
-            else:  # a signal's handler was faster, within this very thread
-                loop.call_soon_threadsafe(loop.stop)
-        return _started[0]
+    _leases.loop()  # now, because an atexit handler that takes the first lock may no longer start a thread
+    return _background.loop()
 
 
 def _is_uwsgi_master() -> bool:
@@ -94,7 +130,7 @@ def _is_uwsgi_master() -> bool:
 
 def post(function: Callable[[T], object], argument: T) -> None:
     """Have ``function(argument)`` called on the background loop, if there still is one; for collectors."""
-    started = _started
+    started = _background.started
     if started is not None:
         try:
             started[0].call_soon_threadsafe(function, argument)
@@ -104,9 +140,20 @@ def post(function: Callable[[T], object], argument: T) -> None:
 
 def on_background_thread() -> bool:
     """Return whether the caller runs on the background loop's thread."""
-    started = _started
+    started = _background.started
     # A thread of a child may get the number, and so the identity, of the parent's background thread.
     return started is not None and started[1] is threading.current_thread() and not is_fork_unnoticed()
+
+
+async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function that runs application code, such as a model's validators.
+
+    Asyncio programs run it directly on their own loop. Blocking programs run it on a separate thread: their code may
+    block, or refuse to run beside an event loop as Django's ORM does.
+    """
+    if on_background_thread():
+        return await asyncio.to_thread(function, *args, **kwargs)
+    return function(*args, **kwargs)
 
 
 def process_ends() -> bool:
@@ -121,13 +168,10 @@ def end_with_process(thing: Ending) -> None:
 
 
 def _after_fork() -> None:
-    """Forget the parent's thread, which is not in this process, and a lock that another thread may have held."""
-    global _child_end_arranged, _lock, _started
+    global _child_end_arranged
     _child_end_arranged = False
-    _lock = threading.RLock()
-    if _started is not None:
-        keep((_started, asyncio.all_tasks(_started[0])))
-    _started = None
+    _leases.forget()
+    _background.forget()
     _endings.clear()
 
 
@@ -183,13 +227,12 @@ def _stop() -> None:
     if _process_ends:
         return
     _process_ends = True
-    if _started is None or _started[0].is_closed() or is_fork_unnoticed():
+    if _leases.started is None or _leases.started[0].is_closed() or is_fork_unnoticed():
         return
-    loop, thread = _started
-    ending = asyncio.run_coroutine_threadsafe(_end_all(), loop)
+    ending = asyncio.run_coroutine_threadsafe(_end_all(), _leases.started[0])
     try:
         ending.result(STOP_SECONDS_MAX)
     except TimeoutError:
         logger.warning("the servers did not answer at the end of the process; what it held ends with its leases")
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join(STOP_SECONDS_MAX)
+    _background.stop()  # first: its cleanup may still wait for the lease loop
+    _leases.stop()

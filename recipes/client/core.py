@@ -54,7 +54,7 @@ class Core:
         self.channel.wake()
 
     def keepalives(self, *, own_thread: bool) -> KeepaliveHub:
-        """Return who keeps leases alive: on the process's background loop, or on the application's."""
+        """Return who keeps leases alive: on the process's lease loop, or on the application's."""
         if own_thread:
             if self._thread_keepalives is None:
                 self._thread_keepalives = background_hub(Channel(self.config))

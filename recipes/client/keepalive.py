@@ -1,4 +1,4 @@
-"""Keeping leases alive: one stream for all leases of a client, on the process's background loop or on the caller's.
+"""Keeping leases alive: one stream for all leases of a client, on the process's lease loop or on the caller's.
 
 Each lease is renewed every ttl/3, a little earlier by chance so that many do not fall into step. An answer belongs to
 the oldest unanswered request for its lease on the stream. ``etcd grpc-proxy`` renews each lease by its own clock, and
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, ParamSpec
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.faults import GrpcError
-from recipes.client.background import background_loop, end_with_process
+from recipes.client.background import end_with_process, lease_loop
 from recipes.client.backoff import Backoff, pause_seconds
 from recipes.client.clock import LeaseClock, SessionState, now
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -284,8 +284,8 @@ class KeepaliveHub:
 
 
 def background_hub(channel: Channel) -> KeepaliveHub:
-    """Return a hub on the process's background loop."""
-    hub = KeepaliveHub(channel, background_loop())
+    """Return a hub on the process's lease loop."""
+    hub = KeepaliveHub(channel, lease_loop())
     end_with_process(hub)
     return hub
 

@@ -1,7 +1,7 @@
 """Leases that a client keeps for its next lock, which then needs neither a grant nor a revocation.
 
 A spare lease has no key, and serves one holder at a time. It is renewed like any other, and revoked when nobody has
-taken it for :data:`IDLE_SECONDS`, or when the client is closed. Its time is kept on the background loop, so it ends
+taken it for :data:`IDLE_SECONDS`, or when the client is closed. Its time is kept on the lease loop, so it ends
 even if the application's loop has stopped.
 """
 
@@ -11,7 +11,7 @@ import threading
 from collections import defaultdict, deque
 from typing import NamedTuple
 
-from recipes.client.background import background_loop, post
+from recipes.client.background import lease_loop
 from recipes.client.clock import now
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper
 
@@ -60,7 +60,7 @@ class SpareLeases:
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
             if not self._sweeping:
                 self._sweeping = True
-                post(SpareLeases._sweep_later, self)
+                lease_loop().call_soon_threadsafe(self._sweep_later)
         return True
 
     def revoke(self, idle_seconds: float = 0.0) -> None:
@@ -82,7 +82,7 @@ class SpareLeases:
 
     def _sweep_later(self) -> None:
         # Not at once: a busy client has taken the lease again by then, and each release would wake this loop anew.
-        background_loop().call_later(IDLE_SECONDS / 4, self._sweep)
+        lease_loop().call_later(IDLE_SECONDS / 4, self._sweep)
 
     def _sweep(self) -> None:
         self.revoke(IDLE_SECONDS)

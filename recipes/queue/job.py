@@ -176,6 +176,7 @@ class Job(Held):
     @overload
     def json(self, model: type[Model]) -> Model: ...
 
+    @any_thread
     def json(self, model: type[Model] | None = None) -> Json | Model:
         """Return what was put, parsed as JSON.
 

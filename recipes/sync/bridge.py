@@ -1,6 +1,6 @@
 """The way from blocking code to the background loop: coroutines become calls, async iterators iterators.
 
-One daemon thread a process runs the loop (:mod:`recipes.client.background`), the same on which leases are kept alive.
+One daemon thread per process runs the loop (:mod:`recipes.client.background`); another one renews leases.
 Everything of the asynchronous recipes happens there. A :class:`BlockingProxy` stands for one asynchronous object and
 has its methods, blocking; the proxies are generated (:mod:`recipes.sync.generator`).
 
@@ -15,6 +15,7 @@ Rules:
 - The loop never waits for your code. Functions that the recipes call for the sake of telling you something run on
   threads, each in order and apart from the others (:mod:`recipes.sync.callbacks`); those that do work run on a thread
   each; only those that answer a question (a condition, a strategy) run on the loop, and may not call the recipes.
+  Models are validated and serialized on the calling thread (:mod:`recipes.sync.serializing`).
 """
 
 from __future__ import annotations

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from recipes._base.models import to_value
 from recipes.client import client as source
 from recipes.client.client import PAGE_KEYS
 from recipes.sync.bridge import BlockingProxy, Stream, call, enter, leave, run, wrap
+from recipes.sync.serializing import serialized_operations
 
 if TYPE_CHECKING:
     import ssl
@@ -246,7 +248,7 @@ class Client(BlockingProxy):
             LeaseNotFoundError: the lease is gone.
             OutcomeUnknownError: the answer was lost; the write may have happened.
         """
-        return run(self._inner.put(key, value, lease=lease, previous=previous, timeout=timeout))
+        return run(self._inner.put(key, to_value(value), lease=lease, previous=previous, timeout=timeout))
 
     def delete(
         self,
@@ -297,7 +299,9 @@ class Client(BlockingProxy):
             if not taken:
                 print(taken.range(0).first)
         """
-        return run(self._inner.txn(when, then, otherwise, timeout=timeout))
+        return run(
+            self._inner.txn(when, serialized_operations(then), serialized_operations(otherwise), timeout=timeout)
+        )
 
     def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:
         """Forget history below ``revision``; for the whole store, whatever the namespace.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import election as source
+from recipes._base.models import to_value
 from recipes.sync.bridge import BlockingProxy, Stream, call, enter, inner_client, leave, run
 from recipes.sync.holding import Held
 
@@ -31,7 +32,7 @@ class Leadership(Held):
             NotLeaderError: it does not lead any more.
             OutcomeUnknownError: the answer was lost.
         """
-        run(self._inner.proclaim(value))
+        run(self._inner.proclaim(to_value(value)))
 
     def resign(self) -> bool:
         """Give the leadership up. Runs to its end despite cancellation; may be called again.
@@ -99,14 +100,20 @@ class Election(BlockingProxy):
             SessionLostError: the session ended; a candidate without one stands no longer.
             ClientError: the servers refused.
         """
-        return cast("Leadership", self._wrap(run(self._inner.campaign(value, timeout=timeout))))
+        return cast(
+            "Leadership",
+            self._wrap(run(self._inner.campaign(None if value is None else to_value(value), timeout=timeout))),
+        )
 
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
 
         On loss :class:`~recipes.errors.SessionLostError` is raised at the end of the body, unless ``on_lost="event"``.
         """
-        return cast("LeadContext", self._wrap(call(self._inner.lead, value, timeout=timeout)))
+        return cast(
+            "LeadContext",
+            self._wrap(call(self._inner.lead, None if value is None else to_value(value), timeout=timeout)),
+        )
 
     def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return who leads now, None when nobody does."""

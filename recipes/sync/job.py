@@ -8,6 +8,7 @@ from recipes._base.models import Model
 from recipes.queue import job as source
 from recipes.sync.bridge import call, enter, leave, run
 from recipes.sync.holding import Held
+from recipes.sync.serializing import serialized_operations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -69,7 +70,7 @@ class Job(Held):
         Raises:
             ValueError: the value is no JSON, or does not fit the model.
         """
-        return cast("Json | Model", call(cast("Callable[..., object]", self._inner.json), model))
+        return cast("Json | Model", cast("Callable[..., object]", self._inner.json)(model))
 
     @property
     def tries(self) -> int:
@@ -91,7 +92,7 @@ class Job(Held):
             OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
             NotHeldError: the job was acknowledged or given back already.
         """
-        return run(self._inner.ack(then))
+        return run(self._inner.ack(serialized_operations(then)))
 
     def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its

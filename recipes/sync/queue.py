@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import queue as source
+from recipes._base.models import to_value
 from recipes.queue import RETRY_DELAY_SECONDS
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
+from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -93,7 +95,7 @@ class Queue(BlockingProxy):
         Raises:
             OutcomeUnknownError: the item may or may not have been put. Its ``id`` repeats the call safely.
         """
-        return run(self._inner.put(value, priority=priority, delay=delay, id=id, timeout=timeout))
+        return run(self._inner.put(to_value(value), priority=priority, delay=delay, id=id, timeout=timeout))
 
     def put_many(
         self,
@@ -110,7 +112,9 @@ class Queue(BlockingProxy):
             values: The items, 100 at most.
             priority: As for :meth:`put`; likewise the others. One ``id`` is for all of them.
         """
-        return run(self._inner.put_many(values, priority=priority, delay=delay, id=id, timeout=timeout))
+        return run(
+            self._inner.put_many(serialized_values(values), priority=priority, delay=delay, id=id, timeout=timeout)
+        )
 
     def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Take back an item that waits, with or without a delay; return whether there was such an item.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes import stm as source
+from recipes._base.models import to_value
 from recipes.stm import T
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
 
@@ -41,7 +42,7 @@ class Transaction(BlockingProxy):
 
     def put(self, key: str | bytes, value: Storable, *, lease: LeaseLike | None = None) -> None:
         """Write a key at the end, if the transaction succeeds."""
-        call(self._inner.put, key, value, lease=lease)
+        call(self._inner.put, key, to_value(value), lease=lease)
 
     def delete(self, key: str | bytes) -> None:
         """Delete a key at the end, if the transaction succeeds."""

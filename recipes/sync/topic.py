@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import topic as source
+from recipes._base.models import to_value
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run
+from recipes.sync.serializing import serialized_values
 from recipes.topic import MESSAGES_KEPT
 
 if TYPE_CHECKING:
@@ -81,7 +83,7 @@ class Topic(BlockingProxy):
         Raises:
             OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely.
         """
-        return run(self._inner.publish(value, key=key, id=id, timeout=timeout))
+        return run(self._inner.publish(to_value(value), key=key, id=id, timeout=timeout))
 
     def publish_many(
         self,
@@ -99,7 +101,7 @@ class Topic(BlockingProxy):
             id: As in :meth:`publish`; one for all of them.
             timeout: Seconds to try; the client's default when None.
         """
-        return run(self._inner.publish_many(values, key=key, id=id, timeout=timeout))
+        return run(self._inner.publish_many(serialized_values(values), key=key, id=id, timeout=timeout))
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
         """Return a subscriber: read its ``messages()``, or itself to get a ``Resync`` too, where some are lost.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes import work as source
+from recipes._base.models import to_value
 from recipes.queue import RETRY_DELAY_SECONDS
 from recipes.sync.bridge import BlockingProxy, advance, call, inner_client, run, working
 from recipes.sync.cache import CacheView
@@ -42,7 +43,7 @@ class WorkJob(Job):
 
     def set_result(self, result: Storable) -> None:
         """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
-        call(self._inner.set_result, result)
+        call(self._inner.set_result, to_value(result))
 
 
 class Work(BlockingProxy):
@@ -120,7 +121,7 @@ class Work(BlockingProxy):
         Raises:
             OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
         """
-        return run(self._inner.submit(value, worker=worker, priority=priority, id=id, timeout=timeout))
+        return run(self._inner.submit(to_value(value), worker=worker, priority=priority, id=id, timeout=timeout))
 
     def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait until a job is done, and return its result.

@@ -12,6 +12,7 @@ import pytest
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
 from recipes._parts import leased_key
 from recipes.client import spare_leases
+from recipes.client.background import lease_loop
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.conftest import Connect
@@ -175,11 +176,12 @@ async def test_a_loss_before_the_watch_begins_is_raised(kv: Client, monkeypatch:
             await kv.delete(held.key)
 
 
-async def test_locks_in_a_row_wake_the_background_loop_once(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_locks_in_a_row_wake_the_lease_loop_once(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_leases, "IDLE_SECONDS", 600)
-    post = Mock(wraps=spare_leases.post)
-    monkeypatch.setattr(spare_leases, "post", post)
+    wake = Mock()
+    monkeypatch.setattr(spare_leases.SpareLeases, "_sweep_later", wake)
     for _ in range(30):
         async with Lock(kv, "busy", ttl=60):
             pass
-    assert post.call_count == 1
+    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.sleep(0), lease_loop()))
+    assert wake.call_count == 1

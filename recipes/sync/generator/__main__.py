@@ -11,6 +11,7 @@ asynchronous                   blocking                                 through
 ``def f() -> T``, properties   the same                                 ``call``
 ``async with``, ``async for``  ``with``, ``for``                        ``enter``, ``leave``, ``Within``, ``Stream``
 ``asyncio.Event``              :class:`~recipes.sync.bridge.Event`      ``wrap``
+a value, a txn's operations    the same, serialized by the caller       ``to_value``, ``serializing``
 a function that is told        the same                                 ``telling``
 a function that is awaited     a plain function                         ``working``
 a function that answers        the same                                 ``answering``

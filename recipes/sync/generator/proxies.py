@@ -26,6 +26,16 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Lock", "MultiLock", "RWLock", "Semaph
 """Their constructors touch nothing that lives on the loop. Locks are made for each use, and the way to the loop costs
 more than making one; a client in a module starts no thread in the master of a prefork server."""
 
+SERIALIZERS = {
+    "Storable": ("recipes._base.models", "to_value"),
+    "Sequence[Storable]": ("recipes.sync.serializing", "serialized_values"),
+    "Sequence[Operation]": ("recipes.sync.serializing", "serialized_operations"),
+}
+"""By annotation, the function that serializes an argument on the calling thread."""
+
+SERIALIZES_ITSELF = frozenset({"ConfigStore"})
+"""It writes models in the document's format instead of JSON, through ``call_user_code``."""
+
 HELD_VARIABLE = ("recipes.acquirable", "H")
 """The one type variable that stands for proxies. Its bound is asynchronous, so the bridge has a twin without one."""
 
@@ -139,6 +149,9 @@ class ClassWriter:
             how = kind_of(function)
             self.module.bridge.add(how)
             text = f"{how}({name})"
+        elif (serializer := SERIALIZERS.get(ast.unparse(plain))) and self.name[1] not in SERIALIZES_ITSELF:
+            self.module.runtime.add(serializer)
+            text = f"{serializer[1]}({name})"
         elif not self.has_proxy(member, plain):
             return name
         elif isinstance(plain, ast.Name) and plain.id == "Client":
@@ -232,7 +245,8 @@ class ClassWriter:
         parameters, handed = self.signature(member)
         returns = self.translate(member, node.returns)
         if member.overloads and not isinstance(node, ast.AsyncFunctionDef):
-            return self.overloaded(key, member, f"def {key}({parameters}) -> {returns}:\n{text}", returns, handed)
+            head = f"def {key}({parameters}) -> {returns}:\n{text}"
+            return self.overloaded(key, member, head, returns, handed, any_thread="any_thread" in decorators)
         if "classmethod" in decorators:
             self.module.bridge |= {"call", "wrap"}
             self.module.runtime.add(("typing", "cast"))
@@ -277,12 +291,13 @@ class ClassWriter:
         method = self.method(key, parameters, returns, text, work, self.result(member, returns))
         return self.signatures(key, member) + method
 
-    def overloaded(self, key: str, member: Member, head: str, returns: str, handed: str) -> str:
+    def overloaded(self, key: str, member: Member, head: str, returns: str, handed: str, *, any_thread: bool) -> str:
         """Return a method that does not wait, with several signatures."""
         self.module.runtime.add(("typing", "cast"))
         self.module.types.add(("collections.abc", "Callable"))
         self.module.bridge.add("call")
-        asked = f"call(cast('Callable[..., object]', self._inner.{key}), {handed})"
+        method = f"cast('Callable[..., object]', self._inner.{key})"
+        asked = f"{method}({handed})" if any_thread else f"call({method}, {handed})"
         return f"{self.signatures(key, member)}    {head}        return cast({returns!r}, {asked})"
 
     def signatures(self, key: str, member: Member) -> str:
