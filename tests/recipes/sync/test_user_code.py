@@ -69,7 +69,7 @@ def through_a_pool(client: Client, letter: Letter) -> None:
         job.set_result(job.json(Letter))
 
     pool.run(send)
-    assert pool.result(submitted, timeout=SECONDS).json(Letter) == letter
+    assert Letter.model_validate_json(pool.result(submitted, timeout=SECONDS)) == letter
 
 
 def through_an_election(client: Client, letter: Letter) -> None:
