@@ -25,15 +25,13 @@ from recipes._base.arguments import default_owner, plain_name
 from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.in_time import closing, opening
+from recipes.client.retry import is_outage
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import (
     ClientError,
-    DeadlineExceededError,
-    OutcomeUnknownError,
     SessionLostError,
-    UnavailableError,
     UnfinishedError,
     may_have_written,
 )
@@ -195,10 +193,11 @@ class Once:
             await self._commit(held, record, [put])
 
     async def _commit(self, held: HeldLock, record: Record, then: Sequence[Put]) -> None:
-        attempts = Attempts(held.session)
+        attempts = Attempts(held.session, repr(self.name))
         while True:
             held.check()
             refusal: ClientError | None = None
+            failure: ClientError | None = None
             try:
                 try:
                     result = await self._client.txn(
@@ -219,12 +218,14 @@ class Once:
                         raise SessionLostError(f"{self.name!r} was taken over by {stored.owner or 'somebody'}")
                     elif refusal is not None:
                         raise refusal
-            except (UnavailableError, DeadlineExceededError, OutcomeUnknownError) as error:
-                logger.info("%r: %s; trying again", self.name, error)
+            except ClientError as error:
+                if not is_outage(error):
+                    raise
+                failure = error
             if revision:
                 self._record = Record(record.state, record.owner, record.attempt, record.text, revision)
                 return
-            await attempts.pause()
+            await attempts.backoff(failure)
 
     async def _take_back(self) -> None:
         """Undo a beginning that came to nothing: the body will not run, so nobody is to think that it did."""

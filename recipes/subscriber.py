@@ -24,14 +24,14 @@ from recipes._base.arguments import TimeLimit
 from recipes._base.functions import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.models import Model, parse_model
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.keys import to_bytes
+from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import Json, KeyValue
 from recipes.client.watcher import Watcher
-from recipes.errors import ClientError, CompactedError, DeadlineExceededError, StoreReplacedError, UnavailableError
+from recipes.errors import ClientError, CompactedError, StoreReplacedError
 
 logger = logging.getLogger(__name__)
 
@@ -210,7 +210,7 @@ class Subscriber(Reader):
         self._watcher: Watcher | None = None
         self._page_messages = min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
         self._closed = False
-        self._backoff = Backoff()
+        self._retry = Retry(logger, f"topic {keys.name}")
         self._origin: Origin | None = None
         self.offset = after or 0
         self.last_gap: Resync | None = None
@@ -257,13 +257,10 @@ class Subscriber(Reader):
             if self._watcher is None:
                 try:
                     await self._begin()
-                    self._backoff.reset()
-                except (UnavailableError, DeadlineExceededError) as error:
-                    logger.info("topic %s: %s; reading again", self._keys.name, error)
-                    await self._backoff.pause()
-                except ClientError:
+                    self._retry.reset()
+                except ClientError as error:
                     if not self._closed:
-                        raise
+                        await self._retry.after(error)
                 continue
             try:
                 event = await self._watcher.next()

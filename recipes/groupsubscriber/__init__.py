@@ -29,16 +29,15 @@ from recipes._base.arguments import TimeLimit, duration, plain_name, whole_numbe
 from recipes._base.functions import Handler
 from recipes._base.lifecycle import Condition, Openable
 from recipes._parts.handling import Stoppable, handle
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
+from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Get, Put
-from recipes.errors import RecipeError
+from recipes.errors import ClientError, RecipeError
 from recipes.groupsubscriber.deadletters import DeadLetter, DeadLetters
 from recipes.groupsubscriber.shard import Shard, ShardSettings
 from recipes.partitioner import Partition, Partitioner
-from recipes.partitioner.dealer import PASSING
 from recipes.subscriber import Message, Resync, TopicKeys
 
 logger = logging.getLogger(__name__)
@@ -311,15 +310,14 @@ class GroupSubscriber(Openable):
         self._runs.stop()
 
     async def _open_when_possible(self) -> None:
-        backoff = Backoff()
+        retry = Retry(logger, f"group {self.group!r} of topic {self._keys.name!r}", level=logging.WARNING)
         while True:
             try:
                 await self.open()
                 return
-            except PASSING as error:
-                logger.warning("group %r of topic %r: %s; trying again", self.group, self._keys.name, error)
+            except ClientError as error:
                 self._partitioner = self._new_partitioner()  # each is opened once
-                await backoff.pause()
+                await retry.after(error)
 
     async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
         """Return messages that the group put aside, oldest first.

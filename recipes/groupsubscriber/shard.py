@@ -17,9 +17,9 @@ from dataclasses import dataclass
 
 from recipes._base.lifecycle import Condition
 from recipes._base.models import to_value
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.in_time import closing
+from recipes.client.retry import Retry, is_outage, is_transient
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.client.unfinished import CUT_OFF
@@ -27,7 +27,6 @@ from recipes.errors import ClientError, CompactedError, RecipeError, SessionLost
 from recipes.groupsubscriber.deadletters import LETTER_BYTES_MAX, DeadLetters
 from recipes.groupsubscriber.progress import Backlog, ShardProgress
 from recipes.partitioner import Partition
-from recipes.partitioner.dealer import PASSING
 from recipes.queue.job import retry_seconds
 from recipes.subscriber import Message, Resync, Subscriber, TopicKeys
 
@@ -202,7 +201,8 @@ class Shard:
         """
         loop = asyncio.get_running_loop()
         try:
-            await self._take_over()
+            if not await self._take_over():
+                return
             reader = loop.create_task(self._read())
             writer = loop.create_task(self._write())
             reviver = loop.create_task(self._read_revived())
@@ -279,7 +279,7 @@ class Shard:
         """Hand out what was put aside and is to be handled once more, as it comes."""
         letters = self._settings.letters
         first, end = letters.revived_in(self._settings.keys.span(self.partition.number, self._settings.shards))
-        backoff = Backoff()
+        retry = Retry(logger, self._key)
         while True:
             try:
                 page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
@@ -293,49 +293,53 @@ class Shard:
                 events = self._client.watch(first, range_end=end, deletes=False, start_revision=page.revision + 1)
                 async with events:
                     await events.next()
-                backoff.reset()
-            except (*PASSING, CompactedError) as error:
-                logger.info("%s: %s; looking again", self._key, error)
-                await backoff.pause()
-            except ClientError as error:  # a role may not have these keys; the group works without them
+                retry.reset()
+            except ClientError as error:
+                if is_transient(error) or isinstance(error, CompactedError):
+                    await retry.backoff(error)
+                    continue
+                # A role may not have these keys; the group works without them.
                 logger.warning("%s: dead letters that are given back do not come here: %s", self._key, error)
                 self._backlog.revive((), are_all=True)
                 return
 
     # the shard's key
 
-    async def _take_over(self) -> None:
-        """Read how far the group is, and enter this member as the owner."""
-        backoff = Backoff()
-        while True:
+    async def _take_over(self) -> bool:
+        """Read the group's progress and enter this member as the owner; return False if revoked before that."""
+        retry = Retry(logger, self._key, stop=self.partition.revoked)
+        while not self.partition.revoked.is_set():
             try:
-                item = await self._client.get(self._key)
-                progress = (
-                    ShardProgress(await self._settings.begin()) if item is None else ShardProgress.decode(item.value)
-                )
-                break
-            except PASSING:
-                await backoff.pause()
-        if item is not None:
-            self._stored_at = item.mod_revision
+                if not self._loaded:
+                    await self._load()
+                await self._store(owner=True)
+            except ClientError as error:
+                await retry.after(error)
+            else:
+                self._backlog.taken_over(self._stored_at)
+                return True
+        self._loaded = False  # nothing was handled, so there is nothing to store
+        return False
+
+    async def _load(self) -> None:
+        item = await self._client.get(self._key)
+        progress = ShardProgress(await self._settings.begin()) if item is None else ShardProgress.decode(item.value)
+        self._stored_at = 0 if item is None else item.mod_revision
         self._offset = progress.offset
         self._backlog = Backlog(progress, tries_max=self._settings.tries)
         self._loaded = True
-        await self._store(owner=True)
-        self._backlog.taken_over(self._stored_at)
 
     async def _write(self) -> None:
         """Keep the key up to date."""
-        backoff = Backoff()
+        retry = Retry(logger, f"{self._key}: what was handled could not be stored", level=logging.WARNING)
         while True:
             await self._changed.wait()
             try:
                 await self._store(owner=True)
             except ClientError as error:
-                logger.warning("%s: what was handled could not be stored: %s; trying again", self._key, error)
-                await backoff.pause()
+                await retry.backoff(error)
                 continue
-            backoff.reset()
+            retry.reset()
             try:
                 async with asyncio.timeout(STORE_SECONDS):
                     await self._urgent.wait()
@@ -384,7 +388,7 @@ class Shard:
         self._offer()
 
     async def _replace(self, record: bytes) -> None:
-        backoff = Backoff()
+        retry = Retry(logger, self._key, on=is_outage)
         letters = self._settings.letters
         ends = [letters.ending(message) for message in self._ended]
 
@@ -399,9 +403,8 @@ class Shard:
             self.partition.check()
             try:
                 result = await letters.write(self._letters, commit)
-            except PASSING as error:
-                logger.info("%s: %s; asking again", self._key, error)
-                await backoff.pause()
+            except ClientError as error:
+                await retry.after(error)
                 continue
             if result.succeeded:
                 self._stored_at = result.revision

@@ -39,16 +39,17 @@ from recipes._parts.contender import Contender
 from recipes._parts.holding import Held
 from recipes._parts.mirror import Change, Mirror
 from recipes._parts.turn_rules import agree_on_size
-from recipes.client.backoff import BACKOFF_SECONDS_MAX, Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
+from recipes.client.retry import BACKOFF_SECONDS_MAX, Retry
 from recipes.client.safe_writes import shielded
 from recipes.errors import (
+    ClientError,
     RecipeError,
     SizeConflictError,
 )
-from recipes.partitioner.dealer import PASSING, Assignment, Dealer
+from recipes.partitioner.dealer import Assignment, Dealer
 from recipes.partitioner.tasks import work_on_all
 from recipes.session import LostEvent, Session
 
@@ -349,13 +350,13 @@ class Partitioner(Openable):
 
     async def _keep(self) -> None:
         """Be a member, session after session."""
-        backoff = Backoff()
+        retry = Retry(logger, f"group {self.name!r}")
         while True:
             try:
                 if self._session.lost.is_set():
                     await self._join()
                     self._reconcile()
-                backoff.reset()
+                retry.reset()
                 await self._live(self._session)
             except SizeConflictError as error:
                 self._fail(error)
@@ -367,7 +368,7 @@ class Partitioner(Openable):
                 return
             finally:
                 await self._leave()
-            await backoff.pause()
+            await retry.backoff()
 
     async def _live(self, session: Session) -> None:
         """Stand for leader until the session is lost, or somebody took this member's key away."""
@@ -388,16 +389,11 @@ class Partitioner(Openable):
 
     async def _removed(self) -> None:
         """Return when this member's key is not there any more; looked up when an assignment leaves it out."""
+        key = f"{self._base}members/{self.member}"
         while True:
             await self._missing.wait()
             self._missing.clear()
-            try:
-                item = await self._client.get(f"{self._base}members/{self.member}")
-            except PASSING:
-                self._missing.set()
-                await asyncio.sleep(BACKOFF_SECONDS_MAX)
-                continue
-            if item is None:
+            if await Retry(logger, f"group {self.name!r}").call(lambda: self._client.get(key)) is None:
                 logger.warning("group %r: somebody deleted this member's key", self.name)
                 return
 
@@ -437,17 +433,17 @@ class Partitioner(Openable):
 
     async def _open(self, *, patient: bool) -> None:
         """Join the group; a patient caller waits for servers that are away."""
-        backoff = Backoff()
+        retry = Retry(logger, f"group {self.name!r}")
         try:
             while True:
                 try:
                     await self._join()
                     break
-                except PASSING:
+                except ClientError as error:
                     if not patient:
                         raise
-                await self._session.close()
-                await backoff.pause()
+                    await self._session.close()
+                    await retry.after(error)
             await self._mirror.start()
         except BaseException:
             await self._undo_open()

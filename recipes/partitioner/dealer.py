@@ -17,17 +17,14 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 from recipes._parts.mirror import Mirror
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
+from recipes.client.retry import Retry
 from recipes.client.txn import ModRevision, Put
 from recipes.election import Election, Leadership
-from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownError, SessionLostError, UnavailableError
+from recipes.errors import ClientError, SessionLostError
 from recipes.session import Session
 
 logger = logging.getLogger(__name__)
-
-PASSING = (UnavailableError, DeadlineExceededError, OutcomeUnknownError)
-"""Failures after which to ask again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +150,7 @@ class Dealer:
         members = Mirror(
             self._client, prefix, on_change=lambda _: changed.set(), on_failed=self._on_failed, resumes=False
         )
-        backoff = Backoff()
+        retry = Retry(logger, f"group {self._name!r}")
         try:
             while True:
                 try:
@@ -163,11 +160,10 @@ class Dealer:
                     await asyncio.sleep(self._settle)
                     changed.clear()
                     await self._deal(leadership, [key[cut:].decode() for key in members.state])
-                    backoff.reset()
-                except PASSING as error:
-                    logger.info("group %r: %s; dealing again", self._name, error)
+                    retry.reset()
+                except ClientError as error:
                     changed.set()
-                    await backoff.pause()
+                    await retry.after(error)
         finally:
             await members.close()
 

@@ -385,7 +385,7 @@ async def test_run_survives_failures_and_outages_and_ends_what_is_under_way(
             Topic(cut_off, "orders").consume("billing", shards=1, ttl=2).run(handle, concurrency=3, retry_delay=0.01)
         )
         async with asyncio.timeout(SECONDS):
-            while "trying again" not in caplog.text:  # noqa: ASYNC110
+            while "; retrying" not in caplog.text:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         for text in "10":
             await topic.publish(text)
