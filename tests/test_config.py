@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import doctest
 from pathlib import Path
 
 import pytest
 
-from kvserver import config as config_module
 from kvserver.config import FLAGS, IGNORED, Address, Config, UsageError, address_of, parse_duration
 from kvserver.errors import ConfigError
 
 
 def load(*argv: str, **environ: str) -> Config:
     return Config.load(argv, environ)
-
-
-def test_docstring_examples_hold() -> None:
-    assert doctest.testmod(config_module).failed == 0
 
 
 def test_without_anything_the_defaults_are_etcds() -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import doctest
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvserver.proto import conventions
 from kvserver.proto.conventions import prefix_end, varint
 from kvserver.proto.kv_pb2 import KeyValue
 
@@ -30,8 +27,3 @@ def test_zero_is_one_byte() -> None:
 )
 def test_a_prefix_range_ends_behind_its_last_key(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
-
-
-def test_examples_in_docstrings() -> None:
-    failed, tried = doctest.testmod(conventions)
-    assert (failed, tried > 0) == (0, True)

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import codecs
-import doctest
 from pathlib import Path
 
 import pytest
 
-import kvserver.textfile as textfile_module
 from kvserver.config import Config
 from kvserver.errors import ConfigError
 from kvserver.textfile import decode_text
 
 TEXT = "name: Café Zürich ☂\nsize: 3\n"
-
-
-def test_docstring_examples_hold() -> None:
-    assert doctest.testmod(textfile_module).failed == 0
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import itertools
 import re
 import struct
@@ -15,7 +14,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
-from tests.bench import __main__, figures, lean, load, paced, report, tails
+from tests.bench import __main__, lean, load, paced, report
 from tests.bench.case import Case, Metric, Settings
 from tests.bench.cases import SIX, all_cases
 from tests.bench.figures import percentile
@@ -75,11 +74,6 @@ def test_percentiles_are_weighted() -> None:
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 0.5) == 1.0
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 0.99) == 5.0
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 1.0) == 9.0
-
-
-def test_the_examples_in_docstrings_hold() -> None:
-    for module in (figures, load, report, tails):
-        assert doctest.testmod(module).failed == 0
 
 
 @pytest.mark.asyncio

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import doctest
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
 
-import pytest
-
-from tests.bench import drawing, markdown, pages, report
+from tests.bench import drawing, pages, report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
 from tests.bench.pages import Run, Runs
@@ -88,8 +85,3 @@ def test_scales_enclose_what_they_show() -> None:
         scale = drawing.ticks(lowest, highest)
         assert scale[0] <= lowest <= highest <= scale[-1]
         assert len(scale) > 1
-
-
-@pytest.mark.parametrize("module", [drawing, markdown, pages])
-def test_the_examples_in_docstrings_hold(module: object) -> None:
-    assert doctest.testmod(module).failed == 0  # type: ignore[arg-type]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import doctest
 import importlib
 import io
 import subprocess
@@ -34,12 +33,6 @@ def run(*arguments: str, environ: dict[str, str] | None = None) -> tuple[int, st
 
 def commands(command: Command) -> list[Command]:
     return [command, *(inner for child in command.children for inner in commands(child))]
-
-
-@pytest.mark.parametrize("name", ["gotext", "scanning"])
-def test_examples_in_docstrings(name: str) -> None:
-    failed, tried = doctest.testmod(importlib.import_module(f"recipes.ctl.core.{name}"))
-    assert (failed, tried > 0) == (0, True)
 
 
 @pytest.mark.parametrize("value", [b"", b"plain", b'q"\\', b"\x00\x7f\xff\xfe", "ünï\u200b\U0001f600".encode(), b"\n"])

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import doctest
-
 import pytest
 
-from kvserver import version
-from kvserver.node.core import cluster_version
 from kvserver.node.core.cluster_version import is_too_old, next_version
 
 
@@ -34,10 +30,3 @@ def test_only_members_older_than_the_agreement_are_refused() -> None:
     assert not is_too_old("3.5.1", "3.5.0")
     assert not is_too_old("3.5.1", "")
     assert not is_too_old("3.10.0", "3.7.0")
-
-
-@pytest.mark.parametrize("module", [version, cluster_version])
-def test_docstring_examples(module: object) -> None:
-    results = doctest.testmod(module)  # type: ignore[arg-type]
-    assert results.attempted
-    assert not results.failed

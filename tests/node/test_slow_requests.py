@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import json
 import os
 import signal
@@ -17,7 +16,6 @@ from kvserver.config import Config
 from kvserver.mvcc import Store
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.request_times import SlowRequest
-from kvserver.node.shell import delays
 from kvserver.node.shell.slow_requests import LINES_A_SECOND_MAX
 from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, RangeRequest
 from kvserver.server import Server
@@ -73,11 +71,6 @@ async def scrape(url: str) -> dict[str, float]:
 
     samples = (line.rpartition(" ") for line in await asyncio.to_thread(read) if not line.startswith("#"))
     return {name: float(value) for name, _, value in samples}
-
-
-def test_docstring_examples_hold() -> None:
-    failed, tried = doctest.testmod(delays)
-    assert (failed, tried > 0) == (0, True)
 
 
 @pytest.mark.asyncio

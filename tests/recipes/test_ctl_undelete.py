@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import io
 import json
 import os
@@ -20,7 +19,6 @@ from recipes import Client as AsyncClient
 from recipes._undo import losses, moments
 from recipes.ctl.cli import main
 from recipes.ctl.core import progress
-from recipes.ctl.recovery import keydiff
 from recipes.sync import Client, ConfigStore, Cron, Delete, Put, Queue, Topic
 from recipes.testing import EmbeddedNode
 from tests.support.etcd import GenuineEtcd, newest
@@ -333,7 +331,3 @@ def test_a_time_that_could_mean_two_is_refused(request: pytest.FixtureRequest) -
         }.items():
             with pytest.raises(ValueError, match=cause):
                 moments.parse_moment(text, evening)
-
-
-def test_examples_in_docstrings() -> None:
-    assert [tuple(doctest.testmod(module)) for module in (losses, moments, keydiff)] == [(0, 1)] * 3

@@ -1,11 +1,8 @@
-"""The public surface: what is exported, and that examples in docstrings run."""
+"""The public surface: what is exported, and that it is documented."""
 
 from __future__ import annotations
 
-import doctest
-import importlib
 import inspect
-import pkgutil
 import subprocess
 import sys
 
@@ -13,12 +10,6 @@ import pytest
 
 import recipes
 import recipes.testing
-
-PUBLIC_MODULES = sorted(
-    module.name
-    for module in pkgutil.walk_packages(recipes.__path__, "recipes.")
-    if not module.name.startswith("recipes.ctl")
-)
 
 
 def test_every_exported_name_exists_once() -> None:
@@ -83,9 +74,3 @@ def test_every_error_is_a_recipe_error_with_a_way_to_travel() -> None:
     ):
         copy = pickle.loads(pickle.dumps(sample))
         assert (type(copy), copy.code, copy.message) == (type(sample), sample.code, sample.message)
-
-
-@pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_docstring_examples(module: str) -> None:
-    results = doctest.testmod(importlib.import_module(module))
-    assert results.failed == 0

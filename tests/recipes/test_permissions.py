@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import importlib
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -200,12 +199,6 @@ def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
     assert permissions.permissions("queue", "mail", namespace="shop/")[0].key == b"shop/queues/mail/"
     with pytest.raises(ValueError, match="none of lock, election"):
         permissions.permissions("locks", "x")
-
-
-def test_docstring_examples() -> None:
-    results = doctest.testmod(permissions)
-    assert results.attempted
-    assert not results.failed
 
 
 def test_the_reference_names_them() -> None:

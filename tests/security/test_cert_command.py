@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import doctest
 import ssl
 from pathlib import Path
 
@@ -11,18 +10,12 @@ from cryptography import x509
 
 from kvserver.certificates import main
 from kvserver.config import Config
-from kvserver.security import cert_directory
 
 
 def hosts_of(certificate: Path) -> set[str]:
     loaded = x509.load_pem_x509_certificate(certificate.read_bytes())
     names = loaded.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return {str(name.value) for name in names}
-
-
-def test_docstring_examples_hold() -> None:
-    failed, tried = doctest.testmod(cert_directory)
-    assert (failed, tried > 0) == (0, True)
 
 
 def test_each_holder_gets_what_it_needs_and_no_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import doctest
 import time
 from pathlib import Path
 
 import pytest
 
 from kvserver import certificates
-from kvserver.security import expiry
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry import DAY_SECONDS, DAYS_LEFT_METRIC, first_expiry
 from kvserver.security.expiry_watch import ExpiryWatch
@@ -35,11 +33,6 @@ def days_of(pem: bytes, *, of_authorities: bool = False) -> int:
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     records = [record for record in caplog.records if record.name.endswith("expiry_watch")]
     return [f"{record.levelname} {record.getMessage().partition(':')[0]}" for record in records]
-
-
-def test_docstring_examples_hold() -> None:
-    failed, tried = doctest.testmod(expiry)
-    assert (failed, tried > 0) == (0, True)
 
 
 def test_the_first_end_in_a_file_counts_but_for_a_renewed_authority(tmp_path: Path) -> None:

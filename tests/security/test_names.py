@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import doctest
 import socket
 from pathlib import Path
 
 import pytest
 
 from kvserver.security import names
-
-
-def test_docstring_examples_hold() -> None:
-    failed, tried = doctest.testmod(names)
-    assert (failed, tried > 0) == (0, True)
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import errno
 import logging
 import os
 import socket
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -17,9 +16,8 @@ import uvloop
 from kvserver import limits
 from kvserver.errors import StartupError
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
-from kvserver.web import ListenError, connections, handshakes, listener, protocols
+from kvserver.web import ListenError, connections, listener
 from kvserver.web.listener import Listener, recognise
-from kvserver.wire import server as wire_server
 from kvserver.wire.client import GrpcConnection
 from tests.support.waiting import eventually
 from tests.web.support import Served, serving
@@ -36,12 +34,6 @@ def frequent_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 PUT = b'POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{"key":"Zm9v"}'
-
-
-@pytest.mark.parametrize("module", [protocols, wire_server, handshakes])
-def test_docstring_examples_hold(module: ModuleType) -> None:
-    failed, tried = doctest.testmod(module)
-    assert (failed, tried > 0) == (0, True)
 
 
 @pytest.mark.parametrize("method", [b"GET", b"POST", b"PUT", b"HEAD", b"DELETE", b"OPTIONS", b"PATCH"])

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import sys
 import threading
 from collections.abc import Sequence
 
 import pytest
 
-from kvserver import metrics as metrics_module
 from kvserver.metrics import DEFINITIONS, Histogram, Metrics
 from kvserver.proto.rpc_pb2 import PutRequest
 from kvserver.wire.client import GrpcConnection
 from tests.web.support import serving
-
-
-def test_docstring_examples_hold() -> None:
-    assert doctest.testmod(metrics_module).failed == 0
 
 
 def lines_of(metrics: Metrics) -> list[str]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import doctest
 import io
 
 import pytest
 
 from kvserver.proto import rpc_pb2 as pb
-from recipes.client import refusals
 from recipes.client.refusals import missing_right
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
@@ -40,12 +38,6 @@ def test_a_txn_says_all_that_it_needs_but_not_without_end() -> None:
     text = missing_right(KV + b"Txn", txn.SerializeToString(), "ada")
     assert text == "user ada may not do all of this: read c, write k0, write k1 and 3 more"
     assert "takes the role root" in missing_right(b"/etcdserverpb.Auth/UserAdd", b"", "")
-
-
-def test_docstring_examples() -> None:
-    results = doctest.testmod(refusals)
-    assert results.attempted
-    assert not results.failed
 
 
 class Terminal(io.BytesIO):

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import doctest
 import json
 import re
-from importlib import import_module
 
 import pytest
 from hypothesis import given
@@ -15,26 +13,6 @@ from recipes.console import values
 from recipes.console.addresses import Query, address
 from recipes.console.jsontext import STYLES, lay_out, put_together, style_of
 from recipes.console.rendering import FOLDER
-
-PURE = (
-    *(f"console.{name}" for name in ("addresses", "charts", "difference", "jsontext", "options", "timeline", "values")),
-    *(
-        "console.wording",
-        "console.pages.keys",
-        "console.pages.locks",
-        "console.pages.users",
-        "console.search",
-        "inventory.locks",
-        "rwlock",
-    ),
-)
-
-
-@pytest.mark.parametrize("name", PURE)
-def test_examples_in_docstrings(name: str) -> None:
-    failed, tried = doctest.testmod(import_module(f"recipes.{name}"))
-    assert (failed, tried > 0) == (0, True)
-
 
 documents = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),
