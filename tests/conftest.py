@@ -1,16 +1,11 @@
-"""What holds for the whole suite.
+"""What holds for the whole suite: a test fails always or never, and a failure fails the run.
 
-A test fails always or never. The exception is a test that runs real processes: they share the machine with whatever
-else it does, and may be given no time for seconds. Such a test is marked ``processes``, by hand or because it uses one
-of the fixtures that start servers, and is run once more when it fails. The summary shows each of them with its first
-failure, so that a race of the product is seen and mended. A test in which a checker found a history that must not exist
-is never run again: once is too often. So is a process that dies by a fault (``tests.support.crashes``).
+``tests.support.reruns`` has the two exceptions, and ``tests.support.crashes`` watches for processes that die.
 """
 
 from __future__ import annotations
 
 import gc
-import shutil
 import signal
 
 import pytest
@@ -25,7 +20,7 @@ settings.register_profile("explore", derandomize=False, deadline=None, suppress_
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
-pytest_plugins = ["tests.support.crashes", "tests.support.second_tries"]
+pytest_plugins = ["tests.support.crashes", "tests.support.reruns"]
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
@@ -33,14 +28,11 @@ SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 LONGEST = ("tests/sim/", "tests/soak/")
 """These begin first, or the other workers would wait for them at the end."""
 
-VIOLATIONS = ["HistoryError", "InvariantBrokenError"]
-"""Errors of the checkers of histories."""
 
-
-def pytest_report_header() -> str:
-    return (
-        f"genuine etcd: {OLD.version} and {newest().version if shutil.which('go') else 'no newer one, for want of Go'}"
-    )
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart() -> None:
+    """Build etcd before xdist starts its workers, and outside the timeout of any test."""
+    newest()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -48,8 +40,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.processes)
-        if item.get_closest_marker("processes") is not None:
-            item.add_marker(pytest.mark.flaky(reruns=1, rerun_except=VIOLATIONS))
 
 
 def pytest_collection_finish() -> None:
@@ -65,12 +55,6 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    again = terminalreporter.stats.get("rerun", [])
-    if again:
-        terminalreporter.section("first failures of tests that were run again", sep="=", yellow=True)
-    for report in again:
-        terminalreporter.section(report.nodeid, sep="_", yellow=True)
-        terminalreporter.write_line(report.longreprtext)
-        for title, text in report.sections:  # what a server said that died
-            if "stderr" in title:
-                terminalreporter.write_line(f"{title}:\n{text[-5000:]}")
+    """Name the etcd that ran; unlike the header, the summary is also printed with ``-q``."""
+    note = "" if newest() == OLD else f" ({OLD.version} where a test asks for it)"
+    terminalreporter.write_line(f"genuine etcd: {newest().version}{note}")

@@ -19,7 +19,7 @@ from kvserver.version import KVSERVER_VERSION
 from tests.bench.case import VALUE_BYTES, Case, Metric
 from tests.bench.cases import ENCRYPTED, SIX
 from tests.bench.figures import geometric_mean
-from tests.support.etcd import GenuineEtcd
+from tests.support.etcd import GenuineEtcd, newest
 
 OURS, THEIRS = "kvserver", "etcd"
 
@@ -157,7 +157,7 @@ def environment(directory: Path) -> dict[str, Any]:
         "kernel": platform.release(),
         "python": sys.version.split()[0],
         "kvserver": KVSERVER_VERSION,
-        "etcd": _first_line(GenuineEtcd.program, "--version").removeprefix("etcd Version: "),
+        "etcd": _first_line(GenuineEtcd.program or newest().etcd, "--version").removeprefix("etcd Version: "),
         "h2load": _first_line("h2load", "--version") if shutil.which("h2load") else None,
         "file_system": file_system(directory),
         "sync_microseconds": round(sync_seconds(directory) * 1e6),

@@ -23,7 +23,7 @@ from recipes.ctl.cli import main
 from recipes.ctl.core.transport import Client
 from recipes.ctl.sidecar.tree import SIDECARS
 from tests.support.etcd import newest
-from tests.support.processes import free_port
+from tests.support.processes import ProcessFailedError, StartTimeoutError, free_port
 
 START_SECONDS = 20.0
 STEP_SECONDS = 20.0
@@ -166,8 +166,10 @@ class Server(Target):
         flags = ["--insecure-transport=false", "--insecure-skip-tls-verify"] if self._tls else []
         deadline = time.monotonic() + START_SECONDS
         while self.etcdctl(["endpoint", "health", "--command-timeout=1s", *flags]).code != 0:
-            if self._process.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"etcd did not start, see {self.directory}/etcd.log")
+            if self._process.poll() is not None:
+                raise ProcessFailedError(f"etcd did not start, see {self.directory}/etcd.log")
+            if time.monotonic() > deadline:
+                raise StartTimeoutError(f"etcd was not ready in time, see {self.directory}/etcd.log")
 
     def mask_ports(self, text: str) -> str:
         """Replace its two ports."""

@@ -24,7 +24,7 @@ from recipes import Client
 from recipes.testing import EmbeddedNode
 from tests.recipes.leases import in_use, revoke_all
 from tests.released.checkout import FIRST, checkout
-from tests.support.etcd import ETCDCTL, GenuineEtcd, newest
+from tests.support.etcd import ETCDCTL, GenuineEtcd
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
 
@@ -54,7 +54,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="module")
 def _shared_etcd() -> Iterator[GenuineEtcd]:
-    with GenuineEtcd(release=newest() if THROUGH_PROXY else None, args=["--unsafe-no-fsync"]) as process:
+    with GenuineEtcd(args=["--unsafe-no-fsync"]) as process:
         yield process
 
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
+from tests.support.reruns import NESTED_OUTPUT
 
 TESTS = (
     "client/test_watch.py::test_a_start_that_was_compacted_is_reported",
@@ -19,9 +22,10 @@ TESTS = (
 
 @pytest.mark.processes
 @pytest.mark.timeout(600)  # it runs whole files of tests
-def test_through_the_proxy() -> None:
+def test_through_the_proxy(record_property: Callable[[str, object], None]) -> None:
     folder = Path(__file__).parent
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(str(folder / test) for test in TESTS)]
     environment = {**os.environ, "RECIPES_THROUGH_GRPC_PROXY": "1"}
     done = subprocess.run(command, cwd=folder.parents[1], env=environment, capture_output=True, text=True, check=False)
+    record_property(NESTED_OUTPUT, done.stdout)
     assert done.returncode == 0, done.stdout

@@ -92,6 +92,10 @@ class ProcessFailedError(Exception):
     """A process ended too early or did not become ready; the text holds the end of its log."""
 
 
+class StartTimeoutError(ProcessFailedError):
+    """A server's first start took too long, as it may on an overloaded machine; see ``tests.support.reruns``."""
+
+
 class ServerProcess:
     """A server in a process of its own, ready when its ``/health`` answers 200.
 
@@ -118,6 +122,7 @@ class ServerProcess:
         self.args = list(args)
         self.env = dict(env or {})
         self._process: subprocess.Popen[bytes] | None = None
+        self._was_ready = False
 
     # what subclasses say
 
@@ -184,9 +189,11 @@ class ServerProcess:
             if self.returncode is not None:
                 raise ProcessFailedError(f"exit code {self.returncode} before it was ready\n{self.log_tail()}")
             if self._healthy():
+                self._was_ready = True
                 return
             if time.monotonic() > deadline:
-                raise ProcessFailedError(f"not ready after {seconds_max} s\n{self.log_tail()}")
+                error = ProcessFailedError if self._was_ready else StartTimeoutError  # recovery must not hang
+                raise error(f"not ready after {seconds_max} s\n{self.log_tail()}")
             time.sleep(0.02)
 
     def _healthy(self) -> bool:

@@ -12,16 +12,15 @@ pytest_plugins = ["pytester"]
 def test_a_process_that_dies_fails_the_run_and_its_test_is_not_tried_again(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
-        import ctypes, pathlib, pytest
+        import ctypes, pathlib
 
-        @pytest.mark.flaky(reruns=1)
         def test_first_time():
             if not pathlib.Path("seen").exists():
                 pathlib.Path("seen").touch()
                 ctypes.string_at(0)
         """
     )
-    result = pytester.runpytest_subprocess("-ptests.support.crashes", "-n1", "--dist=loadfile", "-rR")
+    result = pytester.runpytest_subprocess("-ptests.support.crashes", "-n1", "--dist=loadfile")
     assert result.parseoutcomes() == {"failed": 1}
     assert result.ret == pytest.ExitCode.TESTS_FAILED
     result.stdout.fnmatch_lines(["*the process gw0 died*", "*Segmentation fault", "*test_first_time"])

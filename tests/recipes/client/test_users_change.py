@@ -17,7 +17,7 @@ from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
 from recipes.client.clock import now
 from recipes.ctl.core import transport
 from recipes.ctl.core.following import next_events
-from tests.support.etcd import GenuineEtcd, newest
+from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -179,7 +179,7 @@ async def test_commands_that_wait_go_on(address: str, root: Client) -> None:
 
 
 async def test_old_etcd_has_other_words_for_a_stale_token(tmp_path: Path) -> None:
-    with GenuineEtcd(args=["--bcrypt-cost=4"]) as server:
+    with GenuineEtcd(release=OLD, args=["--bcrypt-cost=4"]) as server:
         async with Client(server.endpoint, user="root", password="r", timeout=SECONDS) as root:
             await root.auth.add_user("root", "r")
             await root.auth.grant_role("root", "root")

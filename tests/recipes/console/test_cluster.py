@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 @pytest.fixture(params=["etcd", "kvserver"])
 def server(request: pytest.FixtureRequest) -> Iterator[ServerProcess]:
-    """A server for one test: a member or a user that it leaves would disturb the next, and its own second try."""
+    """A server for one test: a member or a user that it leaves would disturb the next."""
     own = GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) if request.param == "etcd" else NodeProcess()
     with own as process:
         yield process
