@@ -40,7 +40,7 @@ from kvserver.proto.rpc_pb2 import (
     ResponseHeader,
     TxnRequest,
 )
-from tests.support.etcd import GenuineEtcd
+from tests.support.etcd import OLD, GenuineEtcd
 
 pytestmark = pytest.mark.processes
 
@@ -53,7 +53,7 @@ R = TypeVar("R", bound=Message)
 
 @pytest.fixture(scope="module")
 def channel() -> Iterator[grpc.Channel]:
-    with GenuineEtcd(args=["--unsafe-no-fsync"]) as etcd, grpc.insecure_channel(etcd.endpoint) as opened:
+    with GenuineEtcd(release=OLD, args=["--unsafe-no-fsync"]) as etcd, grpc.insecure_channel(etcd.endpoint) as opened:
         yield opened
 
 
