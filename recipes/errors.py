@@ -157,6 +157,10 @@ class SizeConflictError(RecipeError):
     """Others use the same name with another number of permits or participants; all must agree on it."""
 
 
+class InUseError(RecipeError):
+    """Something was not deleted because its consumers are running: stop them, or pass ``force=True``."""
+
+
 class UnfinishedError(RecipeError):
     """Work that is to happen once was begun by a process that did not finish it; somebody has to decide what now."""
 

@@ -14,6 +14,7 @@ from datetime import timedelta
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.functions import Handler
 from recipes._base.models import Storable, to_value
+from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable
 from recipes.client.client import Client
 from recipes.client.clock import now
@@ -412,6 +413,21 @@ class Queue:
                 )
                 moved += result.succeeded
         return moved
+
+    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the queue with all items, claims and dead letters, atomically; return the number of keys removed.
+
+        Args:
+            force: Delete it even if consumers hold or wait for items. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: consumers are running; nothing was deleted.
+        """
+        everything = [Delete(self._store.base, prefix=True)]
+        return await delete_unless_in_use(
+            self._client, f"queue {self.name!r}", everything, in_use=self._store.in_use, force=force, timeout=timeout
+        )
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r})"

@@ -151,6 +151,7 @@ class QueueStore:
         base: What all keys of the queue begin with.
         kept: Writes what lasts as long as the queue keeps what is over.
         bookmark_key: Where consumers share how far items are claimed.
+        in_use: The prefixes that have keys only while consumers are running.
     """
 
     def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
@@ -161,6 +162,7 @@ class QueueStore:
         self.base = f"queues/{name}/"
         self.kept = Expiry(client, keep)
         self.bookmark_key = f"{self.base}skip"
+        self.in_use = (f"{self.base}claims/", f"{self.base}waiting/")
 
     # keys
 

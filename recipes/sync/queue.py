@@ -246,3 +246,15 @@ class Queue(BlockingProxy):
         Each item is moved in one txn, so it is always in one of the two.
         """
         return run(self._inner.hand_over(other._inner, timeout=timeout))
+
+    def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the queue with all items, claims and dead letters, atomically; return the number of keys removed.
+
+        Args:
+            force: Delete it even if consumers hold or wait for items. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: consumers are running; nothing was deleted.
+        """
+        return run(self._inner.delete(force=force, timeout=timeout))

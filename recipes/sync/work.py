@@ -147,6 +147,18 @@ class Work(BlockingProxy):
         """Give what waits in a worker's inbox to the others; return how many jobs that were."""
         return run(self._inner.reassign(worker, timeout=timeout))
 
+    def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the pool with all jobs, inboxes, dead letters and results; return the number of keys removed.
+
+        Args:
+            force: Delete it even if workers are running. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: workers are running; nothing was deleted.
+        """
+        return run(self._inner.delete(force=force, timeout=timeout))
+
     def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
         """Return a worker: ``with`` it, then iterate over its jobs.
 

@@ -25,6 +25,7 @@ from recipes._base.arguments import TimeLimit, duration, in_seconds, number, pla
 from recipes._base.functions import Handler
 from recipes._base.lifecycle import Openable
 from recipes._base.models import Storable, to_value
+from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable
 from recipes._parts.wait_until import wait_until
 from recipes.cache import Cache, CacheView
@@ -220,6 +221,27 @@ class Work:
     async def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
         """Give what waits in a worker's inbox to the others; return how many jobs that were."""
         return await self._inbox(worker).hand_over(self.queue, timeout=timeout)
+
+    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the pool with all jobs, inboxes, dead letters and results; return the number of keys removed.
+
+        Args:
+            force: Delete it even if workers are running. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: workers are running; nothing was deleted.
+        """
+        store, live = self.queue._store, f"work/{self.name}/"
+        prefixes = (store.base, f"queues/{self.name}@", live, self._result_key(""))
+        return await delete_unless_in_use(
+            self._client,
+            f"pool {self.name!r}",
+            [Delete(prefix, prefix=True) for prefix in prefixes],
+            in_use=(*store.in_use, f"{live}workers/"),
+            force=force,
+            timeout=timeout,
+        )
 
     def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
         """Return a worker: ``async with`` it, then iterate over its jobs.

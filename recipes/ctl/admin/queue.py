@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
@@ -35,6 +36,11 @@ def retry(invocation: Invocation) -> None:
     if count < len(set(ids)):
         raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} put back: the others are no dead letters of {name}")
     invocation.line(f"{name}: {count} put back")
+
+
+def delete(invocation: Invocation) -> None:
+    """Delete a queue."""
+    run_delete(invocation, "queue", lambda client, name, force: Queue(client, name).delete(force=force))
 
 
 async def _queues(client: Client) -> list[Record]:

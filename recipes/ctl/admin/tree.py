@@ -109,6 +109,12 @@ def undelete_command(group: str) -> Command:
     )
 
 
+def _delete(arguments: str, short: str, run: str) -> Command:
+    """Declare the ``delete`` subcommand of a recipe."""
+    force = Flag("force", False, "delete it even if consumers are running")
+    return Command(f"delete {arguments}", short, run, flags=(force,), bare_is_name=True)
+
+
 def recipe_commands() -> tuple[Command, ...]:
     """Declare them."""
     return (
@@ -207,6 +213,9 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Puts dead letters back into a work queue: those with these ids, or all",
                     "recipes.ctl.admin.queue:retry",
                 ),
+                _delete(
+                    "<queue>", "Deletes a work queue with all items and dead letters", "recipes.ctl.admin.queue:delete"
+                ),
             ),
             group=RECIPES,
         ),
@@ -214,7 +223,8 @@ def recipe_commands() -> tuple[Command, ...]:
             "work [pool]",
             "Lists pools of workers, or the workers of one and how far their jobs are",
             "recipes.ctl.admin.work:run",
-            flags=(_NAMESPACE,),
+            shared=(_NAMESPACE,),
+            children=(_delete("<pool>", "Deletes a pool with all jobs and results", "recipes.ctl.admin.work:delete"),),
             group=RECIPES,
         ),
         Command(

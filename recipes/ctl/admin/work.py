@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.pools import pools, read_pool
+from recipes.work import Work
 
 Record = dict[str, Json]
 
@@ -22,6 +24,11 @@ def run(invocation: Invocation) -> None:
     else:
         columns = ("worker", "job", "done", "note", "about")
         show(invocation, listed(invocation, RecipeKind.POOL, lambda client: _workers(client, name), name), columns)
+
+
+def delete(invocation: Invocation) -> None:
+    """Delete a pool."""
+    run_delete(invocation, "pool", lambda client, name, force: Work(client, name).delete(force=force))
 
 
 async def _pools(client: Client) -> list[Record]:

@@ -1,0 +1,32 @@
+"""``kvctl <group> delete NAME``: what the delete commands of all recipes share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+
+import orjson
+
+from recipes.client.client import Client
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.invocation import Invocation
+
+
+def run_delete(
+    invocation: Invocation, kind: str, delete: Callable[[Client, str, bool], Coroutine[None, None, int]]
+) -> None:
+    """Run ``delete(client, name, force)`` for the command's only argument, and print how many keys it removed."""
+    if len(invocation.words) != 1:
+        raise bad_args(f"give the name of one {kind}: {invocation.command.use_line}")
+    name, force = invocation.words[0], invocation.flags.on("force")
+    print_deleted(invocation, f"{kind} {name}", connected(invocation, lambda client: delete(client, name, force)))
+
+
+def print_deleted(invocation: Invocation, what: str, count: int) -> None:
+    """Print the result of a delete command."""
+    if invocation.printer().name == "json":
+        invocation.line(orjson.dumps({"deleted": count}))
+    elif count:
+        invocation.line(f"{what} deleted: {count} {'key' if count == 1 else 'keys'} removed")
+    else:
+        invocation.line(f"{what} does not exist: nothing removed")

@@ -1,0 +1,100 @@
+"""Deleting a queue or a pool, from the library and from ``kvctl``."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, InUseError, Job, Queue, SessionLostError, Work, WorkJob
+from tests.recipes.inventory.test_commands import kvctl
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+async def all_keys(kv: Client) -> set[str]:
+    return {item.key for item in await kv.range("", prefix=True)}
+
+
+async def fill(work: Work) -> None:
+    """Leave a result, a dead letter, and ready, delayed and addressed jobs."""
+    await work.queue.put_many(["done", "dead"])
+    async with work.worker("ada") as jobs:
+        await (await jobs.next(timeout=SECONDS)).ack()
+        await (await jobs.next(timeout=SECONDS)).reject("no")
+    await work.submit("ready", id="named")
+    await work.submit("addressed", worker="ada")
+    await work.queue.put("later", delay=3600)
+
+
+async def test_a_pool_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
+    for name in ("mail2", "mail.eu", "mailA", "mai"):
+        await fill(Work(kv, name))
+    neighbours = await all_keys(kv)
+    await fill(Work(kv, "mail"))
+    own = await all_keys(kv) - neighbours
+    assert await Work(kv, "mail").delete() == len(own)
+    assert await all_keys(kv) == neighbours
+    assert await Work(kv, "mail").delete() == 0
+
+
+async def test_a_queue_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
+    await fill(Work(kv, "mail"))
+    await Queue(kv, "mail2").put("x")
+    before = await all_keys(kv)
+    own = {key for key in before if key.startswith("queues/mail/")}
+    assert await Queue(kv, "mail").delete() == len(own) == 5
+    assert await all_keys(kv) == before - own
+
+
+async def test_a_claimed_item_needs_force_and_cannot_be_settled_afterwards(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("x")
+    async with queue.consumer() as jobs:
+        job = await jobs.claim(timeout=SECONDS)
+        with pytest.raises(InUseError, match="queue 'mail' has running consumers"):
+            await queue.delete()
+        assert await queue.delete(force=True) == 3
+        with pytest.raises(SessionLostError):
+            await job.nack(delay=1)
+    assert not await all_keys(kv)
+
+
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_idle_workers_need_force_and_keep_running(kv: Client, kind: type[Queue | Work]) -> None:
+    queue, recipe = Queue(kv, "mail"), kind(kv, "mail")
+    handled: asyncio.Queue[Job | WorkJob] = asyncio.Queue()
+
+    async def both_wait() -> bool:
+        return (await queue.stats()).waiting == 2
+
+    async with asyncio.timeout(SECONDS), asyncio.TaskGroup() as workers:
+        for _ in range(2):
+            workers.create_task(recipe.run(handled.put))
+        await eventually(both_wait)
+        with pytest.raises(InUseError):
+            await recipe.delete()
+        assert await recipe.delete(force=True) >= 2
+        await queue.put("afterwards")
+        assert (await handled.get()).text == "afterwards"
+        recipe.stop()
+
+
+@pytest.mark.parametrize(("group", "kind"), [("queue", "queue"), ("work", "pool")])
+async def test_kvctl_delete(kv: Client, endpoint: str, namespace: str, group: str, kind: str) -> None:
+    async def delete(*arguments: str, code: int = 0) -> str:
+        command = (group, "delete", "--namespace", namespace, *arguments)
+        return "".join(await asyncio.to_thread(kvctl, endpoint, *command, code=code))
+
+    queue = Queue(kv, "mail")
+    await queue.put("x")
+    async with queue.consumer() as jobs:
+        await jobs.claim(timeout=SECONDS)
+        assert "--force" in await delete("mail", code=1)
+        assert f"give the name of one {kind}" in await delete("mail", "print", code=128)
+        assert await delete("mail", "--force") == f"{kind} mail deleted: 3 keys removed\n"
+    assert await delete("mail") == f"{kind} mail does not exist: nothing removed\n"
+    assert await delete("mail", "-w", "json") == '{"deleted":0}\n'
