@@ -83,7 +83,7 @@ async def _page(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) 
 async def _stream(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) -> bytes | None:
     """Read the rest as a stream; return where to go on if it broke, None when everything came."""
     try:
-        async for part in _parts(
+        async for part in stream_parts(
             rpc, rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision, keys_only=found.keys_only)
         ):
             if part.kvs:
@@ -101,7 +101,7 @@ async def _stream(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int
     return key
 
 
-async def _parts(rpc: Rpc, request: rpc_pb2.RangeRequest) -> AsyncGenerator[rpc_pb2.RangeResponse, None]:
+async def stream_parts(rpc: Rpc, request: rpc_pb2.RangeRequest) -> AsyncGenerator[rpc_pb2.RangeResponse, None]:
     stream = await rpc.range_stream(request)
     try:
         while True:

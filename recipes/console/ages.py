@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from recipes._undo.moments import times_of
-from recipes.console.timeline import Span
 from recipes.console.visit import Visit
 from recipes.console.wording import when
+from recipes.inventory.timeline import Span
 
 
 async def written_when(visit: Visit, revisions: Sequence[int]) -> dict[int, Span | None]:

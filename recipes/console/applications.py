@@ -118,11 +118,11 @@ def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
 
 def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
     for queue in _below(catalog, RecipeKind.QUEUE, below):
-        if dead := len(queue.parts["dead"]):
+        if dead := queue.backlog.items.failed:
             advice = "See why, then put back or drop what failed."
             yield _about(queue, "queue", f"{many(dead, 'item')} failed in {_name(queue)}", advice)
     for topic in _below(catalog, RecipeKind.TOPIC, below):
-        for group, dead in sorted(figures.dead_by_group(topic).items()):
+        for group, (dead, _) in sorted(topic.backlog.dead.items()):
             words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
             advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
             yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)

@@ -26,9 +26,9 @@ from recipes.client.endpoints import parse_endpoints
 from recipes.client.maintenance import MemberStatus
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
-from recipes.console.timeline import Timeline
 from recipes.console.upkeep import Upkeep, read_upkeep
 from recipes.errors import ClientError, DeadlineExceededError, RecipeError, UnavailableError
+from recipes.inventory.timeline import Timeline
 
 logger = logging.getLogger(__name__)
 

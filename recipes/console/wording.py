@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from recipes.client.keys import to_text
-from recipes.console.timeline import Span
+from recipes.inventory.timeline import Span
 
 _SIZES = ("bytes", "kB", "MB", "GB", "TB")
 

@@ -1,7 +1,8 @@
 """The keys of all recipes in all namespaces, sorted by what they belong to. Pure; time arrives as an argument.
 
-Of items, messages and documents only the keys are kept. Recipes write no times, so each key has the moment at
-which it was first seen: here, or by a member that keeps times.
+Items, messages, results and dead letters are not kept: a change only marks their resource as stale, and the survey
+counts them again. Recipes write no times, so each kept key has the moment at which it was first seen: here, or by a
+member that keeps times.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from typing import NamedTuple
 from kvserver.proto import kv_pb2
 from recipes.client.keys import to_text
 from recipes.formats import Native
-from recipes.inventory.layout import KeyRole, RecipeKind, role_of
+from recipes.inventory.backlog import Backlog
+from recipes.inventory.layout import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import queue_of
 
 READ_PARTS = frozenset({"instances", "contenders", "shards", "count", "runs"})
@@ -23,6 +25,11 @@ READ_PARTS = frozenset({"instances", "contenders", "shards", "count", "runs"})
 
 EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}
 """For how long these are remembered after their last key: a service whose instances all died leaves none."""
+
+COUNTED_KINDS = (RecipeKind.QUEUE, RecipeKind.POOL, RecipeKind.TOPIC)
+"""Those that have a backlog."""
+
+_NO_BACKLOG = Backlog(is_empty=True)
 
 
 class KnownKey(NamedTuple):
@@ -39,7 +46,7 @@ class KnownKey(NamedTuple):
     text: str
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Resource:
     """One queue, service, lock and so on.
 
@@ -49,6 +56,9 @@ class Resource:
         name: Its name.
         parts: Its keys by part and rest (:class:`~recipes.inventory.layout.KeyRole`), in the order of their creation.
         released_at: When its latest key went; of a lock, when the latest holder did.
+        backlog: The latest count of its bulk parts.
+        is_stale: Whether that may have changed since.
+        recount_at: Not before this is it counted again, on the monotonic clock.
     """
 
     kind: RecipeKind
@@ -56,11 +66,14 @@ class Resource:
     name: str
     parts: defaultdict[str, dict[str, KnownKey]] = field(default_factory=lambda: defaultdict(dict))
     released_at: float = 0.0
+    backlog: Backlog = field(default_factory=lambda: _NO_BACKLOG)
+    is_stale: bool = False
+    recount_at: float = 0.0
 
     @property
     def is_empty(self) -> bool:
         """Whether it has no key any more."""
-        return not any(self.parts.values())
+        return self.backlog.is_empty and not self.is_stale and not any(self.parts.values())
 
     @property
     def is_inner(self) -> bool:
@@ -96,6 +109,9 @@ class Catalog:
         if resource is None:
             resource = Resource(role.kind, role.namespace, role.name)
             self._resources[role.kind][role.namespace, role.name] = resource
+        resource.is_stale = role.kind in COUNTED_KINDS
+        if role.part in BULK_PARTS:
+            return
         keys = resource.parts[role.part]
         known = keys.get(role.rest)
         keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text)
@@ -103,19 +119,36 @@ class Catalog:
     def delete(self, role: KeyRole, now: float) -> None:
         """Take note of a key that went."""
         resource = self.find(role.kind, role.namespace, role.name)
-        if resource is None or role.rest not in (keys := resource.parts[role.part]):
+        if resource is None:
+            return
+        resource.is_stale = role.kind in COUNTED_KINDS
+        if role.rest not in (keys := resource.parts[role.part]):
             return
         if role.kind is not RecipeKind.LOCK or role.rest == next(iter(keys)):
             resource.released_at = now
         del keys[role.rest]
-        if not keys and role.kind not in EMPTY_SECONDS and resource.is_empty:
-            del self._resources[role.kind][role.namespace, role.name]
+        self._drop_if_empty(resource)
+
+    def stale(self, now: float) -> list[Resource]:
+        """Return the resources whose backlog has to be counted again."""
+        counted = (one for kind in COUNTED_KINDS for one in self._resources[kind].values())
+        return [one for one in counted if one.is_stale or one.backlog.valid_until <= now]
+
+    def counted(self, resource: Resource, backlog: Backlog, now: float) -> None:
+        """Store a new count."""
+        resource.backlog = backlog
+        resource.released_at = now
+        self._drop_if_empty(resource)
+
+    def _drop_if_empty(self, resource: Resource) -> None:
+        if resource.kind not in EMPTY_SECONDS and resource.is_empty:
+            del self._resources[resource.kind][resource.namespace, resource.name]
 
     def replace(self, listing: Iterable[kv_pb2.KeyValue], now: float, written: Mapping[int, float]) -> None:
         """Take a listing for all that there is. Keys that were known keep their age.
 
         Args:
-            listing: The keys.
+            listing: The keys; of a backlog one is enough.
             now: The present moment.
             written: By when revisions were written, as far as that is known. It tells nothing of a lock: its holder's
                 key is from when that began to wait.
@@ -123,6 +156,7 @@ class Catalog:
         in_order = sorted(listing, key=attrgetter("create_revision"))
         listed = {role: kv for kv in in_order if (role := role_of(to_text(kv.key))) is not None}
         for resource in [one for kind in RecipeKind for one in self.all(kind)]:
+            resource.is_stale = resource.kind in COUNTED_KINDS
             for part, keys in resource.parts.items():
                 for rest, known in list(keys.items()):
                     role = KeyRole(resource.kind, resource.namespace, resource.name, part, rest)

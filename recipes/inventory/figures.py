@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from recipes.client.keys import to_bytes
 from recipes.cron.begun_runs import ENDED, FAILED, GIVEN_UP
 from recipes.groupsubscriber.progress import ShardProgress
 from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.lag import Shard
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.work_queues import QueueCounts
-from recipes.queue.store import id_in
-from recipes.subscriber import TopicKeys
 
 
 def instances_by_status(service: Resource) -> Counter[str]:
@@ -23,20 +19,10 @@ def instances_by_status(service: Resource) -> Counter[str]:
     return Counter(one.text for one in service.parts["instances"].values())
 
 
-def queue_counts(queue: Resource, now: float) -> QueueCounts:
-    """Return how many items are where."""
-    parts = queue.parts
-    later = sum(_due(rest) > now for rest in parts["delayed"])
-    unfinished = len(parts["ready"]) + len(parts["delayed"])
-    return QueueCounts.of(unfinished, later, len(parts["claims"]), len(parts["dead"]), len(parts["waiting"]))
-
-
 def longest_wait(queue: Resource, now: float) -> float:
     """Return for how many seconds the oldest item that is due and free has been in the queue; 0 without one."""
-    claims = queue.parts["claims"]
-    ready = next((one.at for rest, one in queue.parts["ready"].items() if id_in(rest) not in claims), now)
-    due = min((_due(rest) for rest in queue.parts["delayed"] if id_in(rest) not in claims), default=now)
-    return max(0.0, now - min(ready, due))
+    backlog = queue.backlog
+    return max(0.0, now - min(backlog.written.get(backlog.oldest_ready, now), backlog.first_due))
 
 
 def longest_claim(queue: Resource, now: float) -> float:
@@ -44,42 +30,28 @@ def longest_claim(queue: Resource, now: float) -> float:
     return now - next((one.at for one in queue.parts["claims"].values()), now)
 
 
-def _due(rest: str) -> float:
-    return int(rest.partition("/")[0]) / 1000
-
-
 def held_since(lock: Resource) -> float:
     """Return since when the first in line has been that."""
     return max(lock.released_at, next(iter(lock.parts["contenders"].values())).at)
 
 
-def dead_by_group(topic: Resource) -> Counter[str]:
-    """Return how many messages each consumer group put aside."""
-    return Counter(rest.partition("/")[0] for rest in topic.parts["dead"])
+def lag_seconds(topic: Resource, group: str, now: float) -> float:
+    """Return the age of the oldest message that a consumer group has not handled; 0 without one."""
+    return max(0.0, now - topic.backlog.written.get(topic.backlog.lags[group].oldest, now))
 
 
-def unhandled_by_group(catalog: Catalog, topic: Resource) -> dict[str, list[float]]:
-    """Return, for each consumer group, when each message came that it has not handled yet."""
+def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:
+    """Return the progress of all consumer groups of a topic."""
     groups: dict[str, dict[int, ShardProgress]] = {}
     for rest, record in topic.parts["shards"].items():
         group, _, number = rest.split("/")
         with suppress(ValueError):  # somebody else's key; ``kvctl topics`` names it
             groups.setdefault(group, {})[int(number)] = ShardProgress.decode(record.text.encode())
-    keys = TopicKeys(topic.name)
-    handled = min((shard.offset for shards in groups.values() for shard in shards.values()), default=float("inf"))
-    messages = sorted(
-        (to_bytes(keys.messages + rest), one) for rest, one in topic.parts["messages"].items() if one.revision > handled
-    )
-    found: dict[str, list[float]] = {group: [] for group in groups}
-    for group, shards in groups.items():
-        total = max(len(shards), _shard_count(catalog, topic, group))
-        for shard, progress in shards.items():
-            first, end = (bisect_left(messages, key, key=lambda message: message[0]) for key in keys.span(shard, total))
-            left = set(progress.left)
-            found[group] += (
-                one.at for _, one in messages[first:end] if one.revision > progress.through or one.revision in left
-            )
-    return found
+    return {
+        Shard(group, number, max(len(shards), _shard_count(catalog, topic, group))): progress
+        for group, shards in groups.items()
+        for number, progress in shards.items()
+    }
 
 
 def _shard_count(catalog: Catalog, topic: Resource, group: str) -> int:

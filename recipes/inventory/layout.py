@@ -59,7 +59,8 @@ _SHAPES = {
     "queues": (
         RecipeKind.QUEUE,
         r"/ready/(?P<ready>\d{3}/\d{16}/[^/]+)|/delayed/(?P<delayed>\d{14}/\d{3}/[^/]+)|/dead/(?P<dead>\d{3}/[^/]+)"
-        rf"|/claims/(?P<claims>[^/]+)|/waiting/(?P<waiting>{_CONTENDER})|/voided/(?P<voided>{_CONTENDER})",
+        rf"|/claims/(?P<claims>[^/]+)|/waiting/(?P<waiting>{_CONTENDER})|/voided/(?P<voided>{_CONTENDER})"
+        r"|/tries/(?P<tries>[^/]+)",
     ),
     "work": (RecipeKind.POOL, r"/workers/(?P<workers>[^/]+)"),
     "work.results": (RecipeKind.POOL, r"/(?P<results>[^/]+)"),
@@ -73,6 +74,9 @@ _SHAPES = {
     "once": (RecipeKind.ONCE, rf"/(?P<record>record)|/lock/(?P<claims>{_CONTENDER})"),
 }
 """By root: what follows ``<root>/<name>``. The name of the group that matches is the key's part."""
+
+BULK_PARTS = frozenset({"ready", "delayed", "dead", "tries", "results", "messages"})
+"""Parts that can have any number of keys. They are counted instead of listed."""
 
 _ROOT = re.compile(rf"({'|'.join(map(re.escape, _SHAPES))})/")
 _BEHIND_ROOT = {
@@ -108,3 +112,20 @@ def role_of(key: str) -> KeyRole | None:
     if "services/" in key and (found := _DEEP_INSTANCE.fullmatch(key)):
         return KeyRole(RecipeKind.SERVICE, found[1], found[2], "instances", found[3])
     return None
+
+
+def roots_of(kind: RecipeKind) -> list[str]:
+    """Return what the keys of a kind begin with, within their namespace."""
+    return [f"{root}/" for root, (its_kind, _) in _SHAPES.items() if its_kind is kind]
+
+
+def bulk_prefix(key: str) -> str | None:
+    """Return the prefix of the backlog that a key belongs to, None if it belongs to none.
+
+    >>> bulk_prefix("shop/queues/mail/dead/100/a1"), bulk_prefix("once/a/b/record"), bulk_prefix("services/web/1")
+    ('shop/queues/mail/dead/', 'once/', None)
+    """
+    role = role_of(key)
+    if role is not None and role.kind is RecipeKind.ONCE:
+        return f"{role.namespace}once/"
+    return key.removesuffix(role.rest) if role is not None and role.part in BULK_PARTS else None

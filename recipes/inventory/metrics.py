@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from recipes.client.keys import to_bytes
 from recipes.instance import Status
 from recipes.inventory import figures
+from recipes.inventory.backlog import Pile
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.survey import Survey
@@ -30,6 +31,7 @@ GAUGES = {
     "queue_idle_consumers": "Consumers that wait for an item.",
     "queue_oldest_waiting_seconds": "Age of the oldest item that is due and free.",
     "queue_oldest_claim_seconds": "For how long the oldest item in work has been that.",
+    "pool_results": "Results that a pool of workers keeps.",
     "group_lag_messages": "Messages of a topic that a consumer group has not handled yet.",
     "group_lag_seconds": "Age of the oldest of those messages.",
     "group_failed_messages": "Messages that a consumer group put aside.",
@@ -74,6 +76,8 @@ class RecipeCollector(Collector):
         if survey.problem:
             return
         yield from _queues(catalog, now)
+        for pool in catalog.all(RecipeKind.POOL):
+            yield "pool_results", _labels(pool), pool.backlog.kept.size
         yield from _groups(catalog, now)
         yield from _services(catalog)
         yield from _locks(catalog, now)
@@ -89,7 +93,7 @@ def _labels(resource: Resource, **more: str) -> dict[str, str]:
 
 def _queues(catalog: Catalog, now: float) -> _Samples:
     for queue in catalog.all(RecipeKind.QUEUE):
-        counts = figures.queue_counts(queue, now)
+        counts = queue.backlog.items
         states = {"waiting": counts.waiting, "later": counts.later, "in_work": counts.in_work, "failed": counts.failed}
         for state, count in states.items():
             yield "queue_items", _labels(queue, state=state), count
@@ -100,12 +104,11 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
 
 def _groups(catalog: Catalog, now: float) -> _Samples:
     for topic in catalog.all(RecipeKind.TOPIC):
-        dead = figures.dead_by_group(topic)
-        for group, unhandled in figures.unhandled_by_group(catalog, topic).items():
+        for group, lag in topic.backlog.lags.items():
             labels = _labels(topic, group=group)
-            yield "group_lag_messages", labels, len(unhandled)
-            yield "group_lag_seconds", labels, now - min(unhandled, default=now)
-            yield "group_failed_messages", labels, dead[group]
+            yield "group_lag_messages", labels, lag.messages
+            yield "group_lag_seconds", labels, figures.lag_seconds(topic, group, now)
+            yield "group_failed_messages", labels, topic.backlog.dead.get(group, Pile()).size
 
 
 def _services(catalog: Catalog) -> _Samples:

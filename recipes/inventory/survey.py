@@ -1,8 +1,8 @@
 """A :class:`~recipes.inventory.catalog.Catalog` of a whole store that stays current.
 
-The keys are listed once, without values, and then followed by one watch. Nothing is asked again while that runs, but
-for the version of a refused configuration when it changes. A user who may not read everything gets a listing and a
-watch for each range of their roles.
+The keys are scanned once, without values and skipping backlogs, and then followed by one watch. A backlog is counted
+again when it has changed, and so is the version of a refused configuration. A user who may not read everything gets a
+scan and a watch for each range of their roles.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
@@ -19,28 +19,33 @@ from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from kvserver.proto.times_pb2 import LocateRequest
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
-from recipes.client.keys import to_text
-from recipes.client.listing import list_range
-from recipes.client.types import KeyValue, RangeResult
+from recipes.client.keys import to_bytes, to_text
+from recipes.client.retry import Retry
+from recipes.client.types import KeyValue
 from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
 from recipes.errors import ClientError, CompactedError
-from recipes.inventory.catalog import READ_PARTS, Catalog
-from recipes.inventory.layout import RecipeKind, role_of
+from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog
+from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
+from recipes.inventory.figures import shards_of
+from recipes.inventory.layout import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import GETS_MAX
+from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+from recipes.inventory.timeline import Timeline
 
 logger = logging.getLogger(__name__)
-
-KeyRange = tuple[bytes, bytes]
-"""A first key and an end, as requests have them."""
 
 FORGET_SECONDS = 60.0
 """How often what has long been empty is dropped."""
 
-REREAD_SECONDS = 0.2
-"""Between two readings of refusals: the instances of a program all refuse at about the same time."""
+REREAD_SECONDS = 0.5
+"""Between two rounds of reads: changes that arrive meanwhile are handled together."""
+
+RECOUNT_FACTOR, RECOUNT_SECONDS_MAX = 10, 60.0
+"""Counting takes at most a tenth of the time, unless the figures would be older than a minute."""
+
+COUNTS_CONCURRENT_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +86,8 @@ class Survey(WatchSink):
         self._changed: set[str] = set()
         self._error: ClientError | None = None
         self._wake = asyncio.Event()
+        self._revision = 0
+        self._timeline = Timeline()
         self.catalog = Catalog()
         self.refused: dict[str, RefusedConfiguration] = {}
         self.problem = "the keys are still being listed"
@@ -88,16 +95,15 @@ class Survey(WatchSink):
 
     async def run(self) -> None:
         """List and follow until cancelled; list anew after a compaction, a refusal or a restored store."""
-        backoff = Backoff()
+        retry = Retry(logger, "the survey of recipes")
         while True:
             try:
                 await self._follow()
             except ClientError as error:
-                logger.info("what recipes keep is listed anew: %s", error)
                 self._error, self.problem = error, error.message
                 if not isinstance(error, CompactedError):
                     self.tried.set()
-            await backoff.pause()
+                await retry.backoff(error)
 
     def check(self) -> None:
         """Raise what ended the last listing or watch, unless a new one runs."""
@@ -117,6 +123,7 @@ class Survey(WatchSink):
         revisions = await self._list()
         self._changed = {*self.refused, *self._find_disputed()}
         await self._read_refusals()
+        await self._count(self.catalog.stale(time.time()))
         self._error = None
         with ExitStack() as stack:
             watches = self._client._core.watches
@@ -127,7 +134,7 @@ class Survey(WatchSink):
             self.tried.set()
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(FORGET_SECONDS):
+                    async with asyncio.timeout(self._idle_seconds()):
                         await self._wake.wait()
                 self._wake.clear()
                 await self._catch_up()
@@ -135,17 +142,58 @@ class Survey(WatchSink):
 
     async def _list(self) -> list[int]:
         """Fill the catalog; return the revision at which each range was listed."""
-        listings = [await list_recipe_keys(self._client, span) for span in self._ranges]
+        listings = [await _list_recipe_keys(self._client, span) for span in self._ranges]
         keys = [kv for found, _ in listings for kv in found]
         written = await _written_by(self._client, sorted({kv.create_revision for kv in keys}))
         self.catalog.replace(keys, time.time(), written)
+        self._revision = max(revision for _, revision in listings)
+        self._timeline.saw(self._revision, time.time())
         return [revision for _, revision in listings]
 
     async def _catch_up(self) -> None:
         """Do what the watch asks for."""
         self.check()
+        self._timeline.saw(self._revision, time.time())
         await self._read_refusals()
+        await self._count([one for one in self.catalog.stale(time.time()) if one.recount_at <= time.monotonic()])
         self.catalog.forget(time.time())
+
+    def _idle_seconds(self) -> float:
+        """Return how long nothing has to be done, unless an event arrives."""
+        now = time.time()
+        soon = self.catalog.stale(now + FORGET_SECONDS)
+        return min((0.0 if one.is_stale else one.backlog.valid_until - now for one in soon), default=FORGET_SECONDS)
+
+    async def _count(self, resources: Sequence[Resource]) -> None:
+        for start in range(0, len(resources), COUNTS_CONCURRENT_MAX):
+            some = resources[start : start + COUNTS_CONCURRENT_MAX]
+            counting = (self._count_one(one, len(resources)) for one in some)
+            for error in await asyncio.gather(*counting, return_exceptions=True):
+                if error is not None:
+                    raise error
+
+    async def _count_one(self, resource: Resource, others: int) -> None:
+        began = time.monotonic()
+        client = self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
+        if resource.kind is RecipeKind.TOPIC:
+            read = topic_backlog(client, resource.name, shards_of(self.catalog, resource))
+        else:
+            read = (queue_backlog if resource.kind is RecipeKind.QUEUE else pool_backlog)(client, resource.name)
+        if resource.backlog.is_empty:
+            resource.backlog = Backlog()  # it must not look empty while it is being counted
+        resource.is_stale = False  # before the read: a change during it makes it stale again
+        backlog = await if_permitted(read, Backlog())
+        backlog.written = await self._written(backlog.revisions)
+        took = time.monotonic() - began
+        resource.recount_at = time.monotonic() + min(RECOUNT_SECONDS_MAX, took * others * RECOUNT_FACTOR)
+        self.catalog.counted(resource, backlog, time.time())
+
+    async def _written(self, revisions: Sequence[int]) -> dict[int, float]:
+        """Return when revisions were written: as observed here, or for earlier ones as the servers report."""
+        spans = {revision: self._timeline.when(revision) for revision in revisions}
+        earlier = [revision for revision, span in spans.items() if span is not None and span.after is None]
+        observed = {revision: time.time() if span is None else span.before for revision, span in spans.items()}
+        return observed | await _written_by(self._client, earlier)
 
     async def _readable_ranges(self) -> list[KeyRange]:
         whole = [(self._prefix or EVERY_KEY, prefix_end(self._prefix))]
@@ -186,6 +234,10 @@ class Survey(WatchSink):
                 if key.startswith(self._disputed):
                     self._changed.update(name for name in self._disputed if f"{key}/".startswith(f"{name}/"))
                 continue
+            if role.kind is RecipeKind.ONCE:
+                continue
+            self._revision = max(self._revision, kv.mod_revision)
+            self._wake.set()
             if event.type == kv_pb2.Event.DELETE:
                 self.catalog.delete(role, now)
             else:
@@ -210,31 +262,31 @@ class Survey(WatchSink):
         self._wake.set()
 
 
-async def list_recipe_keys(
-    client: Client, span: KeyRange = (EVERY_KEY, EVERY_KEY), kinds: Collection[RecipeKind] = tuple(RecipeKind)
-) -> tuple[list[kv_pb2.KeyValue], int]:
-    """Return the keys of recipes in a range, whatever the client's namespace, and the revision that they are as of.
+async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2.KeyValue], int]:
+    """Return the keys of recipes in a range, one for each backlog, and the revision of the scan.
 
     Only those whose value a catalog needs have one.
-
-    Raises:
-        ClientError: the servers refused, or cannot be reached.
     """
-    records: set[bytes] = set()
-
-    def is_wanted(key: bytes) -> bool:
-        role = role_of(to_text(key))
-        if role is None or role.kind not in kinds:
-            return False
-        if role.part in READ_PARTS:
-            records.add(key)
-        return True
-
-    found, revision = await list_range(client.rpc, *span, only_keys=is_wanted)
-    for reads in _batches([(key, b"") for key in records], revision):
+    found: dict[KeyRole, kv_pb2.KeyValue] = {}
+    records: dict[bytes, KeyRole] = {}
+    scan = KeyScan(client, span)
+    async for batch in scan.batches():
+        skipped = shared_bulk_prefix(batch)
+        for kv in batch[-1:] if skipped else batch:
+            role = role_of(to_text(kv.key))
+            if role is None or role.kind is RecipeKind.ONCE:
+                continue
+            if role.part in READ_PARTS:
+                records[kv.key] = role
+            elif (role := role._replace(rest="") if role.part in BULK_PARTS else role) not in found:
+                # A copy: a part of a message keeps the whole batch in memory.
+                found[role] = kv_pb2.KeyValue(key=kv.key, create_revision=kv.create_revision)
+        if skipped:
+            scan.skip(skipped)
+    for reads in _batches([(key, b"") for key in records], scan.revision):
         answer = await client.rpc.kv.txn(rpc_pb2.TxnRequest(success=reads), read_only=True)
-        found.update((kv.key, kv) for one in answer.responses for kv in one.response_range.kvs)
-    return list(found.values()), revision
+        found.update((records[kv.key], kv) for one in answer.responses for kv in one.response_range.kvs)
+    return list(found.values()), scan.revision
 
 
 async def _written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
@@ -290,20 +342,15 @@ async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     document = await _newest_revision(client, key)
     staged = await _newest_revision(client, f"{key}@staged")
     fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)
-    told = [read_refusal(key, item) for item in await _if_permitted(client.range(refusals_prefix(key), prefix=True))]
+    told = [read_refusal(key, item) for item in await _read(client, refusals_prefix(key), prefix=True)]
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
     return RefusedConfiguration(bool(fields), current) if current else None
 
 
 async def _newest_revision(client: Client, key: str, *, prefix: bool = False) -> int:
-    found = await _if_permitted(client.range(key, prefix=prefix, keys_only=True))
+    found = await _read(client, key, prefix=prefix, keys_only=True)
     return max((item.mod_revision for item in found), default=0)
 
 
-async def _if_permitted(read: Awaitable[RangeResult]) -> list[KeyValue]:
-    try:
-        return list(await read)
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return []
+async def _read(client: Client, key: str, *, prefix: bool, keys_only: bool = False) -> list[KeyValue]:
+    return list(await if_permitted(client.range(key, prefix=prefix, keys_only=keys_only), None) or ())

@@ -9,6 +9,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.groupsubscriber.progress import ShardProgress
+from recipes.inventory.lag import Lag, Shard, read_lags
 from recipes.subscriber import TopicKeys
 
 
@@ -111,23 +112,20 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
                 states.append((int(rest.removeprefix("shards/")), ShardProgress.decode(item.value)))
             except ValueError as error:
                 raise RecipeError(f"{item.key} is no shard of a consumer group: {error}") from None
-    shards = []
+    records: dict[Shard, ShardProgress] = {}
     for group, states in found.items():
         count = await client.get(f"partitions/{keys.name}@{group}/count")
         total = max(len(states), int(count.text) if count is not None else 0)
-        shards += [await _shard(client, keys, group, number, progress, total) for number, progress in states]
-    return shards
+        records |= {Shard(group, number, total): progress for number, progress in states}
+    lags = await read_lags(client, keys, records)
+    return [await _shard(client, keys, shard, progress, lags[shard]) for shard, progress in records.items()]
 
 
-async def _shard(
-    client: Client, keys: TopicKeys, group: str, number: int, progress: ShardProgress, total: int
-) -> ShardState:
+async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardProgress, lag: Lag) -> ShardState:
+    group, number, total = shard
     first, end = keys.span(number, total)
-    after = await client.range(first, range_end=end, min_mod_revision=progress.offset + 1, keys_only=True)
-    left = set(progress.left)
-    waiting = [item for item in after if item.mod_revision in left or item.mod_revision > progress.through]
     dead = await _dead(client, keys, group, first, end)
-    return ShardState(group, number, progress.offset, len(waiting), len(progress.tries), dead, progress.owner)
+    return ShardState(group, number, progress.offset, lag.messages, len(progress.tries), dead, progress.owner)
 
 
 async def _dead(client: Client, keys: TopicKeys, group: str, first: bytes, end: bytes) -> int:

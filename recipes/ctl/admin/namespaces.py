@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shlex
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
@@ -15,6 +16,7 @@ from recipes.ctl.core.application import connected
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import ClientError
 from recipes.inventory.layout import RecipeKind
+from recipes.inventory.scanning import sample_roles
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +31,7 @@ def listed(
 ) -> Sequence[T]:
     """Return what ``read(client)`` finds. If that is nothing, say on standard error which namespaces have something.
 
-    That takes a listing of all keys, which scripts that ask for JSON are spared.
+    That takes a sample of the store's keys, which scripts that ask for JSON are spared.
 
     Args:
         invocation: The command.
@@ -55,13 +57,8 @@ def listed(
 
 
 async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str]:
-    from recipes.inventory.catalog import Catalog
-    from recipes.inventory.survey import list_recipe_keys
-
-    catalog = Catalog()
-    keys, _ = await list_recipe_keys(client, kinds=(kind,))
-    catalog.replace(keys, 0.0, {})
-    counts = catalog.namespaces(kind, name)
+    found = {(role.namespace, role.name) for role in await sample_roles(client, kind) if name in (None, role.name)}
+    counts = Counter(namespace for namespace, _ in sorted(found))
     if to_text(client.namespace) in counts:
         return []
     hints = []

@@ -86,7 +86,7 @@ async def test_queues(kv: Client, exported: Exported, namespace: str, inner: str
         assert exported.values("locks") == [0]
         await queue.retry()
         await (await idle).ack()
-    await queue.put("due in the hour", delay=HOUR / 2)
+    await queue.put("due soon: no write announces it", delay=1.5)
     await exported.reach("queue_items", 1, 1, 0, 0)
 
 

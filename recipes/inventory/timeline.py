@@ -1,4 +1,4 @@
-"""When revisions were written, as far as the console was there to see. Pure; time arrives as an argument.
+"""When revisions were written, as far as this process has observed it. Pure; time arrives as an argument.
 
 The store numbers its changes and keeps no times. Whoever looks at the newest revision now and then knows between which
 two moments each was written. Of the last minutes every look is kept, of earlier ones fewer and fewer.
@@ -10,7 +10,9 @@ from bisect import bisect_left
 from dataclasses import dataclass
 
 LOOKS_MAX = 4096
-"""When there are more, every second one of the older half is forgotten."""
+
+AGE_PRECISION = 128
+"""Beyond :data:`LOOKS_MAX`, observations are merged until ages are exact to one part in this many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +54,17 @@ class Timeline:
         self._first.append(moment)
         self._last.append(moment)
         if len(self._revisions) > LOOKS_MAX:
-            half = LOOKS_MAX // 2
-            for looks in (self._revisions, self._first, self._last):
-                del looks[1:half:2]
+            self._thin(moment)
+
+    def _thin(self, now: float) -> None:
+        kept = [len(self._first) - 1]
+        for place in reversed(range(kept[0])):
+            if not place or (self._first[kept[-1]] - self._first[place]) * AGE_PRECISION > now - self._first[place]:
+                kept.append(place)
+        kept.reverse()
+        self._revisions = [self._revisions[place] for place in kept]
+        self._first = [self._first[place] for place in kept]
+        self._last = [self._last[place] for place in kept]
 
     def when(self, revision: int) -> Span | None:
         """Return when a revision was written, None if it is newer than the last look."""
