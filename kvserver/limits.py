@@ -216,6 +216,46 @@ MEMORY_BASE_BYTES = 64 * 1024 * 1024
 MEMORY_BUDGET_BYTES_MIN = 80 * 1024 * 1024
 """The smallest memory budget: it leaves the store about 6 MiB."""
 
+MEMORY_STORE_SHARE = 0.4
+"""The store's share of the rest. A member that receives a snapshot briefly holds two stores, and the log needs some."""
+
+MEMORY_KEY_BYTES = 200
+"""Estimated overhead of a live key, and again of a key that has a history."""
+
+MEMORY_VERSION_BYTES = 64
+"""Estimated overhead of an old version or a tombstone."""
+
+MEMORY_LEASE_BYTES = 500
+"""Estimated memory of a lease."""
+
+QUOTA_LEASE_BYTES = 64
+"""What a lease counts toward the quota under ``--space-policy=auto``."""
+
+SPACE_PRESSURE_SHARE = 0.7
+SPACE_RELIEVED_SHARE = 0.5
+"""Above the first share of the budget the oldest history is compacted, down to the second."""
+
+SPACE_GROWTH_SHARE = 0.9
+SPACE_RESUME_SHARE = 0.88
+"""Live data may grow to the first share of the budget; the rest is the reserve. Growth resumes below the second."""
+
+SPACE_ALARM_QUIET_SECONDS = 2.0
+"""The self-clearing alarm stays for this long after the last rejected write."""
+
+SPACE_WAITING_MAX = 10_000
+"""Writes that wait for compaction to make room; more than that is "too many requests"."""
+
+RESERVE_SMALL_BYTES = 4096
+"""Key and value of a small write, which may use the reserve if it is leased or an update."""
+
+RESERVE_LEASE_BYTES_MIN = 16 * 1024
+RESERVE_LEASE_BYTES_MAX = 1024 * 1024
+"""Bounds of what a lease may hold for a new key on it to use the reserve; between them, a sixteenth of it."""
+
+RESERVE_LEASE_TTL_SECONDS = 300
+RESERVE_LONG_LEASE_SHARE = 0.95
+"""Leases with a longer TTL are granted only up to this share of the budget, which leaves the rest to sessions."""
+
 PENDING_PROPOSALS_MAX = 100_000
 """Writes that wait for the disk: about a second's worth at full speed; more than that is "too many requests"."""
 

@@ -173,6 +173,15 @@ kvserver_slow_requests_total{method} counter Requests that took longer than --wa
 kvserver_loop_stall_seconds histogram Delays of the event loop beyond its schedule.
 kvserver_gc_pause_seconds histogram Pauses of the cyclic garbage collector.
 kvserver_wal_batch_entries histogram Entries written with one fsync.
+kvserver_alarm_active{alarm} gauge 1 while an alarm is raised: NOSPACE or CORRUPT.
+kvserver_space_policy{policy} gauge 1 for the value of --space-policy.
+kvserver_space_usage_ratio gauge Share of the quota or of the memory budget that is used, whichever is higher.
+kvserver_space_live_ratio gauge The same without the history that is compacted when space is short.
+kvserver_space_rejections_total counter Writes that this member rejected for lack of space.
+kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
+kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
+kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest member; 0 if there is no limit.
+kvserver_store_memory_bytes gauge Estimated memory of keys, history and leases.
 kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
 kvserver_cluster_size gauge How many voters a self-healing cluster should have.
 kvserver_cluster_voters gauge How many voters it has.

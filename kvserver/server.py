@@ -193,7 +193,7 @@ class Server:
                 take_in=grpc_server.handle_gathered,
             )
             self._runner = runner
-            metrics.add_source(node_samples(engine, monitor, config.quota_bytes))
+            metrics.add_source(node_samples(engine, monitor))
             slow_requests = SlowRequests(engine, monitor)
             service.times.slow_seconds = config.warning_unary_request_duration or limits.SLOW_REQUEST_SECONDS
             service.times.on_slow = slow_requests.note

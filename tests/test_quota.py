@@ -16,12 +16,14 @@ pytestmark = pytest.mark.asyncio
 VALUE = b"x" * 400_000
 
 
-async def test_a_burst_of_large_writes_stays_below_the_quota(tmp_path: Path) -> None:
+@pytest.mark.parametrize("policy", ["auto", "etcd"])
+async def test_a_burst_of_large_writes_stays_below_the_quota(tmp_path: Path, policy: str) -> None:
     config = Config(
         listen_client_urls=("http://127.0.0.1:0",),
         listen_peer_urls=("http://127.0.0.1:0",),
         data_dir=str(tmp_path),
         quota_backend_bytes=2_000_000,
+        space_policy=policy,
     )
     async with Server(config) as server, Client(server.client_url) as kv:
         results = await asyncio.gather(*(kv.put(f"k{n}", VALUE) for n in range(12)), return_exceptions=True)

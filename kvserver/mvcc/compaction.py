@@ -194,12 +194,18 @@ class CompactionJob:
                 previous = store.log.find(previous_main, key, once=once)
             if previous is not None and previous_main < target and not is_tombstone(previous):
                 dead.append((previous_main, previous))
-                store.size_bytes -= len(previous)
+                self._uncount(previous)
         gone = is_tombstone(record) and main < target
         if gone:
-            store.size_bytes -= len(record)
+            self._uncount(record)
         places[key] = 2 * place + gone
         return gone
+
+    def _uncount(self, record: bytes) -> None:
+        store, size = self._store, len(record)
+        store.size_bytes -= size
+        store.history_bytes -= size
+        store.history_records -= 1
 
     def _cut(self, key: bytes, place: int, target: int) -> None:
         """Cut a history before ``place``: the version that is current at the target, or what follows it."""
@@ -210,6 +216,7 @@ class CompactionJob:
         left = without_first(history, place)
         if left is None:
             del store._history[key]
+            store.history_key_bytes -= len(key)
             if key not in store._live:
                 store._deleted.remove(key)
         elif left is not history:

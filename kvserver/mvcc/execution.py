@@ -320,6 +320,13 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
     return [header(revision if txn.is_read_only else store.revision), _SUCCEEDED if succeeded else b"", *parts]
 
 
+def path_slices(store: Store, txn: Txn) -> Generator[None, None, Iterable[Operation]]:
+    """Return the operations that a txn would run now, a slice a step; nothing may be written between the steps."""
+    outcomes: list[bool] = []
+    yield from _judge_slices(store, txn, outcomes, store.revision)
+    return _path(txn, outcomes)
+
+
 def _judge_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -> Generator[None, None, None]:
     """Do what :func:`_judge` does, as of a pinned revision, a slice a step."""
     succeeded = True

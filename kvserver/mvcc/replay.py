@@ -73,5 +73,6 @@ def replay_puts(store: Store, requests: Iterable[bytes], put: Callable[[bytes], 
         tail.append(record)
         if len(tail) >= CHUNK_ENTRIES:
             log.seal()
+    store.live_key_bytes += sum(map(len, created))
     created.sort()
     store._order.add_many(created)

@@ -215,6 +215,10 @@ def load(store: Versions, chunks: Iterable[bytes], slice_keys: int = SLICE_KEYS)
     while part := list(islice(histories, slice_keys)):
         deleted += [key for key in part if key not in store._live]
         yield
+    keys = iter(store._live)
+    while part := list(islice(keys, slice_keys)):
+        store.live_key_bytes += sum(map(len, part))
+        yield
     store._order = yield from OrderedKeys.build(store._live, slice_keys)
     store._deleted = yield from OrderedKeys.build(deleted, slice_keys)
     store._log = log
@@ -308,12 +312,19 @@ def _replace(store: Versions, key: bytes, record: bytes, revision: int) -> None:
     """Let a record follow what a key had before; it may stand among the live ones already."""
     live, histories = store._live, store._history
     replaced = live.pop(key, record) if record[0] == TOMBSTONE else live.get(key, record)
+    had_history = key in histories
     if replaced is not record:
         histories[key] = extended(histories.get(key), mod_revision(replaced))
+        store.history_bytes += len(replaced)
+        store.history_records += 1
     if record[0] == TOMBSTONE:
         histories[key] = extended(histories.get(key), revision)
+        store.history_bytes += len(record)
+        store.history_records += 1
     else:
         live[key] = record
+    if not had_history and key in histories:
+        store.history_key_bytes += len(key)
 
 
 def leased_keys(items: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:

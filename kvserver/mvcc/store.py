@@ -274,6 +274,7 @@ class Store(Versions):
                 self._leased = True
                 self.leases.attach(lease, key)
             self._order.add(key)
+            self.live_key_bytes += len(key)
             if key in self._history:
                 self._deleted.remove(key)
         else:
@@ -297,10 +298,13 @@ class Store(Versions):
                         self.leases.detach(old_lease, key)
                     if lease:
                         self.leases.attach(lease, key)
+            self.history_bytes += len(previous)
+            self.history_records += 1
             histories = self._history
             history = histories.get(key)
             if history is None:
                 histories[key] = replaced
+                self.history_key_bytes += len(key)
             elif isinstance(history, int):
                 histories[key] = extended(history, replaced)
             else:
@@ -352,12 +356,17 @@ class Store(Versions):
             history = histories.get(key)
             if history is None:
                 histories[key] = bytearray(message.mod_revision.to_bytes(MEMBER_BYTES, NATIVE) + deletion)
+                self.history_key_bytes += len(key)
             else:
                 histories[key] = extended(history, message.mod_revision, revision)
             if message.lease:
                 self.leases.detach(message.lease, key)
         changes = tombstones(keys, varint(revision))
-        self.size_bytes += sum(map(len, changes))
+        size = sum(map(len, changes))
+        self.size_bytes += size
+        self.history_bytes += size + sum(map(len, records))
+        self.history_records += 2 * len(keys)
+        self.live_key_bytes -= sum(map(len, keys))
         if self._open is not None:
             self._open += changes
         else:

@@ -42,6 +42,13 @@ class Versions:
         self.revision = 1
         self.compact_revision = -1
         self.size_bytes = 0
+        """The size of all kept records."""
+        self.history_bytes = 0
+        """The size of those that are not current: replaced and deleted versions, and tombstones."""
+        self.history_records = 0
+        self.live_key_bytes = 0
+        """The size of the keys of ``_live``, which are objects of their own beside the records."""
+        self.history_key_bytes = 0
         self._live: dict[bytes, bytes] = {}
         self.get: Callable[[bytes], bytes | None] = self._live.get
         """Returns the current record of a key. Hot: the whole of a plain read (benchmark ``range``)."""
@@ -58,6 +65,11 @@ class Versions:
     def __len__(self) -> int:
         """Return how many keys there are now."""
         return len(self._live)
+
+    @property
+    def history_keys(self) -> int:
+        """How many keys have a history."""
+        return len(self._history)
 
     @property
     def log(self) -> RevisionLog:

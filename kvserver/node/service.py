@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
+from contextvars import copy_context
 from functools import partial
 from math import ceil
 from typing import Protocol, TypeVarTuple
@@ -25,6 +26,7 @@ from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.txn import Txn, has_put
 from kvserver.node.core import formats, leader_calls
+from kvserver.node.core.admission import Write
 from kvserver.node.core.cluster_version import knows_users
 from kvserver.node.core.database import DatabaseStream
 from kvserver.node.core.engine import Engine
@@ -131,6 +133,7 @@ class NodeService:
         cluster_id: the cluster's id, 64 bit.
         member_id: this member's id, 64 bit.
         name: this member's name.
+        compacts_under_pressure: whether history is compacted when space is short.
         is_learner: whether this member does not vote yet, and serves next to nothing. A spare serves everything.
         is_restricted: whether not every call is served: this member is a learner, or authentication is enabled.
         users: who may do what.
@@ -158,13 +161,13 @@ class NodeService:
         self._rng = rng
         self._propose = engine.propose
         self.request_bytes_max = request_bytes_max
-        self._roomy_bytes = engine.settings.quota_bytes - limits.RAFT_UNCOMMITTED_BYTES_MAX
-        """While the store is smaller, a write fits into the quota whatever else is under way."""
+        self._admission = engine.admission
         self.txn_operations_max = txn_operations_max
         self.bcrypt_cost = bcrypt_cost
         self.cluster_id = self._headers.cluster_id
         self.member_id = self._headers.member_id
         self.name = engine.settings.name
+        self.compacts_under_pressure = engine.settings.compacts_under_pressure
         self.is_learner = False
         self.is_restricted = False
         self.users = Users(engine, signed_tokens)
@@ -266,12 +269,14 @@ class NodeService:
     def put(self, raw: bytes, request: PutRequest, done: Done) -> None:
         """Write a key. Hot: one call a client write (benchmark ``put``)."""
         size = len(raw)
+        admission = self._admission
         if size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
-        elif self._store.size_bytes + size > self._roomy_bytes and not self._engine.has_room(size):
-            done(errors.NoSpaceError())
-        else:
+        elif size <= admission.credit_bytes:
+            admission.credit_bytes -= size
             self._propose(formats.PUT, raw, request, done)
+        else:
+            admission.submit(Write(size, 1, self._proposer(formats.PUT, formats.RESERVE_PUT, raw, request), done))
 
     def delete_range(self, raw: bytes, request: DeleteRangeRequest, done: Done) -> None:
         """Delete a range."""
@@ -285,8 +290,13 @@ class NodeService:
             self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
         elif size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
-        elif self._is_full(size) and has_put(txn):
-            done(errors.NoSpaceError())
+        elif size <= self._admission.credit_bytes:
+            self._admission.credit_bytes -= size
+            self._propose(formats.TXN, raw, txn, done)
+        elif has_put(txn):
+            self._admission.submit(
+                Write(size, txn.length, self._proposer(formats.TXN, formats.RESERVE_TXN, raw, txn), done)
+            )
         else:
             self._propose(formats.TXN, raw, txn, done)
 
@@ -307,8 +317,14 @@ class NodeService:
         """Forget history; a physical compaction answers when the removal is done."""
         self._write(formats.COMPACT, raw, request, done)
 
-    def _is_full(self, size: int) -> bool:
-        return self._store.size_bytes + size > self._roomy_bytes and not self._engine.has_room(size)
+    def _proposer(self, kind: bytes, reserve_kind: bytes, raw: bytes, request: object) -> Callable[[bool, Done], None]:
+        """Return what proposes a write once it is admitted, for the user who asks now."""
+        context = copy_context()
+
+        def propose(is_reserve: bool, done: Done) -> None:
+            context.run(self._propose, reserve_kind if is_reserve else kind, raw, request, done)
+
+        return propose
 
     def _write(self, kind: bytes, raw: bytes, request: object, done: Done) -> None:
         if len(raw) > self.request_bytes_max:
@@ -334,10 +350,12 @@ class NodeService:
             request.ID = request.ID or self._rng.randrange(1, 1 << 63)
             request.TTL = max(request.TTL, self._lease_ttl_min_seconds)
             raw = request.SerializeToString()
-        if self._is_full(len(raw)):
-            done(errors.NoSpaceError())
-        else:
-            self._write(formats.LEASE_GRANT, raw, request, done)
+        if len(raw) > self.request_bytes_max:
+            done(errors.RequestTooLargeError())
+            return
+        propose = self._proposer(formats.LEASE_GRANT, formats.LEASE_GRANT, raw, request)
+        share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else 1.0
+        self._admission.submit(Write(len(raw), 1, propose, done, share))
 
     def lease_revoke(self, raw: bytes, request: LeaseRevokeRequest, done: Done) -> None:
         """Revoke a lease and delete its keys."""

@@ -152,7 +152,8 @@ class Pages:
 
     def version(self, exchange: Exchange) -> None:
         """``/version``: of the server and of the cluster, and ours."""
-        exchange.send_body(200, JSON_TYPE, orjson.dumps(version_page(self._node.cluster_version)))
+        policy = {"spacePolicy": "auto"} if self._node.compacts_under_pressure else {}
+        exchange.send_body(200, JSON_TYPE, orjson.dumps(version_page(self._node.cluster_version) | policy))
 
     def metrics(self, exchange: Exchange) -> None:
         """``/metrics`` in Prometheus's text format. The first scrape waits for a library, and nobody waits for it."""

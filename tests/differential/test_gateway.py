@@ -276,7 +276,7 @@ REST = Scenario(
         post("/v3/election/resign", {}),
         request("GET", "/health"),
         request("GET", "/health?serializable=true"),
-        request("GET", "/version", hide=(r'(,"kvserver":"[^"]*")?}$',)),
+        request("GET", "/version", hide=(r'(,"kvserver":"[^"]*","spacePolicy":"auto")?}$',)),
         request("GET", "/metrics", hide=(r"(?s).*",)),
         request("POST", "/health", "-d", "{}"),
         request("GET", "/health/"),

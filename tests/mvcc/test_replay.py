@@ -48,9 +48,10 @@ def test_replayed_puts_leave_the_same_store(steps: Sequence[Operation], puts: Se
         put(request)
     replay_puts(replayed, puts, lambda request: put(request, replayed))
     assert same(replayed, answered)
-    assert (replayed.revision, replayed.size_bytes, len(replayed)) == (
+    assert (replayed.revision, replayed.size_bytes, replayed.live_key_bytes, len(replayed)) == (
         answered.revision,
         answered.size_bytes,
+        answered.live_key_bytes,
         len(answered),
     )
     for store in (replayed, answered):

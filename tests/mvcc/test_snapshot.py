@@ -32,11 +32,14 @@ def lived_in() -> Store:
     return store
 
 
+COUNTERS = ("size_bytes", "history_bytes", "history_records", "live_key_bytes", "history_key_bytes")
+
+
 def same(one: Store, other: Store) -> bool:
     revisions = range(one.compact_revision, one.revision + 1)
     return (
         one.hash_kv() == other.hash_kv()
-        and one.size_bytes == other.size_bytes
+        and all(getattr(one, counter) == getattr(other, counter) for counter in COUNTERS)
         and one.removed_revision == other.removed_revision
         and all(
             one.range(b"\0", b"\0", RangeOptions(revision=revision))

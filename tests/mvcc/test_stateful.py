@@ -465,6 +465,10 @@ class StoreMachine(RuleBasedStateMachine):
         for store in (self.a, self.b):
             kept = [record for _, entry in store.log.items(0, 1 << 40) for record in members(entry)]
             assert store.size_bytes == sum(map(len, kept))
+            assert store.history_bytes == store.size_bytes - sum(map(len, store._live.values()))
+            assert store.history_records == len(kept) - len(store)
+            assert store.live_key_bytes == sum(map(len, store._live))
+            assert store.history_key_bytes == sum(map(len, store._history))
 
 
 def operation(request: Request) -> RequestOp:

@@ -428,7 +428,7 @@ def test_the_clusters_own_duties_need_no_user() -> None:
     assert leader.machine.store.compact_revision
     # The limits of the service are below the quota; a follower's member raises the alarm for what does not fit.
     follower = cluster.followers()[0]
-    follower.engine.background_tasks.raise_no_space("for the test")
+    follower.engine.space.note_rejection(1)
     cluster.until(lambda: bool(leader.machine.alarms()))
 
 

@@ -22,7 +22,8 @@ LETTER = "x" * 500_000
 def small(request: pytest.FixtureRequest) -> Iterator[str]:
     """Where a server with little space is."""
     kind: type[ServerProcess] = request.param
-    with kind(args=["--unsafe-no-fsync", "--quota-backend-bytes", str(QUOTA_BYTES)]) as process:
+    policy = ["--space-policy=etcd"] if kind is NodeProcess else []
+    with kind(args=["--unsafe-no-fsync", "--quota-backend-bytes", str(QUOTA_BYTES), *policy]) as process:
         yield process.endpoint
 
 

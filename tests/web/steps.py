@@ -229,7 +229,7 @@ def record() -> None:
 
 _MASKED = re.compile(r'"(dbSize|dbSizeInUse|raftIndex|raftAppliedIndex|hash|storageVersion|dbSizeQuota)":"?[^,}"]*"?')
 _OURS = re.compile(
-    r',"kvserver":"[^"]*"'
+    r',"(kvserver|spacePolicy)":"[^"]*"'
     r'|"error":"(?:[^"\\]|\\.)*",(?="code":)'
     r'|,"grpc_code":\d+,"http_code":\d+,"http_status":"[^"]*"'
 )

@@ -34,6 +34,7 @@ class FakeNode:
     member_id: int = 0x8E9E05C52164694D
     cluster_id: int = 0xCDF818194E3A8C32
     cluster_version: str = "3.7.0"
+    compacts_under_pressure: bool = False
     is_learner: bool = False
     is_successor: bool = False
     users: FakeUsers = field(default_factory=FakeUsers)

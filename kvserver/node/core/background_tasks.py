@@ -1,7 +1,7 @@
 """What a member does without being asked, by proposing it.
 
-Every member publishes its name and client URLs, raises the alarm when the store outgrows its quota, and tells of the
-tokens that users used there. The leader also ends leases and tokens whose time is over, compacts history by itself
+Every member publishes its name and client URLs, and reports the tokens that users used there (what concerns space is in
+``space_manager``). The leader also ends leases and tokens whose time is over, compacts history by itself
 (``--auto-compaction-mode``, ``--auto-compaction-retention``), and raises the version that the members agree on.
 
 What only the leader may decide is proposed by ``propose_duty``: such a proposal ends with the leader's term, and the
@@ -21,7 +21,7 @@ from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Done, Result
-from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest, LeaseRevokeRequest, Member
+from kvserver.proto.rpc_pb2 import CompactionRequest, LeaseRevokeRequest, Member
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class BackgroundTasks:
     Args:
         machine: the state that is looked after.
         member_id: this member.
-        settings: the quota, the limits of expiry, how to compact.
+        settings: the limits of expiry, how to compact.
         propose: proposes what any member may propose, and sees it through elections.
         propose_duty: proposes what only the leader may propose, for as long as this member leads.
     """
@@ -57,7 +57,6 @@ class BackgroundTasks:
         self._judged_at = 0.0
         self._patience = 0
         self._compactor = AutoCompactor(settings.auto_compaction_period_seconds, settings.auto_compaction_revisions)
-        self._space_alarm_proposed = False
         self._publishing = False
         self._ending_tokens = False
         self._version_proposed = False
@@ -75,7 +74,6 @@ class BackgroundTasks:
             self._revoke_expired()
             self._agree_on_version()
         self._compact(leads=leads)
-        self._watch_space()
         if self._machine.auth.enabled:
             self._keep_tokens(leads=leads)
         if self._wanting_users:
@@ -210,25 +208,6 @@ class BackgroundTasks:
 
             self._ending_tokens = True
             self._propose_duty(formats.TOKENS_ENDED, b"".join(idle), None, done)
-
-    def _watch_space(self) -> None:
-        """Raise NOSPACE when the store has outgrown its quota; it stays until an operator disarms it."""
-        size = self._machine.store.size_bytes
-        if size > self._settings.quota_bytes:
-            self.raise_no_space(f"the store's {size} bytes exceed --quota-backend-bytes")
-
-    def raise_no_space(self, reason: str) -> None:
-        """Raise NOSPACE, unless it is raised already or about to be."""
-        if self._machine.no_space or self._space_alarm_proposed:
-            return
-
-        def done(result: Result) -> None:
-            self._space_alarm_proposed = False
-
-        self._space_alarm_proposed = True
-        request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._member_id, alarm=NOSPACE)
-        log.warning("no space: %s", reason)
-        self._propose(self._machine.as_cluster(formats.ALARM), request.SerializeToString(), request, done)
 
 
 def _log_compaction(revision: int) -> Done:

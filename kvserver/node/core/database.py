@@ -39,7 +39,7 @@ class DatabaseStream:
             compact_revision=store.compact_revision,
             removed_revision=store.removed_revision,
             leases=self._leases,
-            alarms=machine.alarms(),
+            alarms=machine.alarms(lasting_only=True),
             members=[member.message() for member in machine.membership.members()],
             removed_members=machine.membership.removed(),
             users=machine.auth.dump(),

@@ -42,7 +42,9 @@ The engine puts the parts together, each of which keeps one subject:
 ``member_changes``     membership changes
 ``persistence``        what goes into the log, and when the state is saved
 ``snapshot_transfer``  snapshots of and for other members
-``background_tasks``   what a member does without being asked: publish itself, end leases, compact, raise alarms
+``background_tasks``   what a member does without being asked: publish itself, end leases, compact by retention
+``space_manager``      budgets, compaction under pressure and the space alarm
+``admission``          whether there is room for a write
 =====================  =================================================================================================
 
 No asyncio, socket, file, clock or randomness may be used here: the simulation runs this very code.
@@ -61,6 +63,7 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
+from kvserver.node.core.admission import Admission
 from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
@@ -71,6 +74,7 @@ from kvserver.node.core.proposals import PendingProposals, ProposalForwarding
 from kvserver.node.core.read_index import LinearizableReads, Reader
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.snapshot_transfer import Chunks, SnapshotTransfer
+from kvserver.node.core.space_manager import SpaceManager
 from kvserver.node.core.state_machine import Job, StateMachine
 from kvserver.node.core.transport import Alone, Done, Result, Transport
 from kvserver.raft import (
@@ -134,6 +138,8 @@ class Engine:
         self._jobs = JobQueue()
         self._snapshots = SnapshotSchedule(machine, settings.snapshot_count)
         self.background_tasks = BackgroundTasks(machine, member_id, settings, self.propose, self._propose_duty)
+        self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_duty)
+        self.admission = Admission(self.space, self._in_flight_bytes, settings.request_timeout_ticks)
         self.member_changes = MemberChanges(
             raft,
             machine,
@@ -245,18 +251,11 @@ class Engine:
         self._own[self.raft.propose_conf_change(change)] = (None, None, done, self._ticks)
         self.wake()
 
-    def has_room(self, size: int) -> bool:
-        """Return whether a write of so many bytes fits into the quota, together with those that are under way.
-
-        If it does not, the alarm NOSPACE is raised. Asked before a write is proposed, never when it is applied: there
-        all members have to come to the same end.
-        """
-        raft, quota = self.raft, self.settings.quota_bytes
-        under_way = raft.bytes_after(self.machine.applied_index) + self._proposals.forwarded_bytes
-        if self.machine.store.size_bytes + under_way + size <= quota:
-            return True
-        self.background_tasks.raise_no_space(f"a write of {size} bytes does not fit into --quota-backend-bytes={quota}")
-        return False
+    def _in_flight_bytes(self) -> int:
+        """Return about how large the writes are that are proposed and not applied yet."""
+        applied = self.machine.applied_index
+        in_log = self.raft.bytes_after(applied) if self.raft.last_index() > applied else 0
+        return in_log + self._proposals.forwarded_bytes
 
     def read(self, ready: Reader) -> None:
         """Call ``ready`` as soon as a read of the local state is linearizable (None), or cannot become so (error)."""
@@ -384,6 +383,9 @@ class Engine:
             self.background_tasks.tick(leads=self.leader.is_self)
             if self.raft.leader_id:
                 self.background_tasks.publish()
+                if self.is_serving:
+                    self.space.tick(leads=self.leader.is_self)
+        self.admission.tick()
         self.member_changes.tick(self.is_leaderless)
         self._reads.tick(self._ticks)
         self._leader_calls.tick()
@@ -461,6 +463,7 @@ class Engine:
         for _, _, done, _ in self._proposals.clear():
             if done is not None:
                 done(error)
+        self.admission.fail(error)
         self._reads.fail(error)
         self.member_changes.fail(error)
         self._leader_calls.fail(error)
@@ -591,6 +594,8 @@ class Engine:
         while reads.is_due(self.machine.applied_index):
             for ready, _ in reads.take_due():
                 ready(None)
+        if self.admission.waiting:
+            self.admission.advance()
         answers, self._answers = self._answers, []
         return answers
 
@@ -609,6 +614,8 @@ class Engine:
         if self._installs and self._applier.is_due:
             return False  # a turn is coming; a received snapshot may replace the state only after it
         more = self._jobs.work()
+        if self.admission.waiting:
+            self.admission.advance()
         return self.machine.watchable.sync_unsynced() or more
 
     @property

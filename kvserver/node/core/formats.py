@@ -45,6 +45,13 @@ TOKENS_ENDED = b"\x0d"
 """The digests of tokens that nobody used for too long."""
 SETTINGS = b"\x0e"
 """A change of the settings of a cluster that machines join by a token; see :func:`encode_settings`."""
+SPACE_BUDGET = b"\x10"
+"""A member's id, its quota, and the memory that its store may take."""
+SPACE_ALARM = b"\x11"
+"""The id of the member that raises the self-clearing NOSPACE alarm, or 0 to clear it."""
+RESERVE_PUT = b"\x12"
+RESERVE_TXN = b"\x13"
+"""A put or txn on a full store: it is applied only if ``reserve`` admits it."""
 FORWARDED = b"\x40"
 """A proposal that another member than the leader took: 16 bytes that identify it there, then a kind and its request."""
 FORWARDED_BYTES = 17
@@ -56,6 +63,7 @@ FORWARDABLE = frozenset(
     for kind in (
         *(PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_REVOKE, ALARM, MEMBER_PUBLISH),
         *(AUTH_CHANGE, LOGIN, TOKENS_USED, SETTINGS),
+        *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN),
     )
 )
 """The kinds that any member may propose, as they are or named."""
@@ -76,6 +84,8 @@ _NAME = struct.Struct("<QI")  # auth revision, bytes of the user's name
 _LOGIN = struct.Struct("<32sQ")  # digest of the token, auth revision
 _USE = struct.Struct("<32sI")  # digest of the token, milliseconds since it was used
 _DIGEST = struct.Struct("<32s")
+_BUDGET = struct.Struct("<QQQ")  # member id, quota, memory
+_ALARM = struct.Struct("<Q")  # member id
 
 CLUSTER = NAMED + _NAME.pack(0, 0)
 """Stands before the kind of what the cluster proposes by itself: it needs no permission. No user has an empty name."""
@@ -139,6 +149,27 @@ def decode_settings(data: bytes) -> tuple[dict[str, str | None], dict[str, str |
     """Decode a change of settings with its kind into the new values and the expected ones."""
     changes, expected = orjson.loads(data[1:])
     return changes, expected
+
+
+def encode_budget(member_id: int, quota_bytes: int, memory_bytes: int) -> bytes:
+    """Encode a member's budget, without its kind."""
+    return _BUDGET.pack(member_id, quota_bytes, memory_bytes)
+
+
+def decode_budget(data: bytes) -> tuple[int, int, int]:
+    """Decode a budget with its kind into the member's id, its quota and its memory."""
+    member_id, quota_bytes, memory_bytes = _BUDGET.unpack_from(data, 1)
+    return member_id, quota_bytes, memory_bytes
+
+
+def encode_alarm(member_id: int) -> bytes:
+    """Encode who raises the self-clearing alarm, or 0 to clear it, without the kind."""
+    return _ALARM.pack(member_id)
+
+
+def decode_alarm(data: bytes) -> int:
+    """Decode what :func:`encode_alarm` made, with its kind before it."""
+    return int(_ALARM.unpack_from(data, 1)[0])
 
 
 def encode_login(digest: bytes, revision: int, user: str) -> bytes:

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Generator, Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
 from itertools import chain
 
 import orjson
@@ -27,7 +27,7 @@ from kvserver.errors import DataDirError, KvError
 from kvserver.lease import Lessor
 from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
-from kvserver.mvcc.execution import execute, execute_slices, touches_more
+from kvserver.mvcc.execution import execute, execute_slices, path_slices, touches_more
 from kvserver.mvcc.ordered import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
@@ -39,11 +39,12 @@ from kvserver.mvcc.requests import (
     apply_range,
     apply_range_slices,
 )
-from kvserver.mvcc.txn import Txn, has_put, is_long
-from kvserver.node.core import formats
+from kvserver.mvcc.txn import Operation, Txn, has_put, is_long
+from kvserver.node.core import formats, reserve
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_users
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.response_headers import HeaderEncoder
+from kvserver.node.core.space import Budget, SpaceState, smallest
 from kvserver.node.core.transport import Done, Result
 from kvserver.proto.rpc_pb2 import (
     CORRUPT,
@@ -80,6 +81,8 @@ _REFUSED_WHEN_CORRUPT = (
     formats.PUT,
     formats.DELETE_RANGE,
     formats.TXN,
+    formats.RESERVE_PUT,
+    formats.RESERVE_TXN,
     formats.COMPACT,
     formats.LEASE_GRANT,
     formats.LEASE_REVOKE,
@@ -90,13 +93,14 @@ _REFUSED_WITHOUT_NAME = tuple(kind[0] for kind in (*_REFUSED_WHEN_CORRUPT, forma
 
 _PARSERS: dict[int, Callable[[bytes], object]] = {
     formats.PUT[0]: PutRequest.FromString,
+    formats.RESERVE_PUT[0]: PutRequest.FromString,
     formats.DELETE_RANGE[0]: DeleteRangeRequest.FromString,
     formats.LEASE_REVOKE[0]: LeaseRevokeRequest.FromString,
 }
 """What has to be looked into before it is known whether a user may do it."""
 
 
-_TXN = formats.TXN[0]
+_TXNS = (formats.TXN[0], formats.RESERVE_TXN[0])
 
 
 class Job:
@@ -132,6 +136,7 @@ class StateHeader:
     alarms: list[tuple[int, AlarmType.ValueType]]
     auth: Mapping[str, object] | None = None
     """What :meth:`AuthStore.snapshot` returned; None if there never was a user or a role."""
+    space: SpaceState = field(default_factory=SpaceState)
 
     def encode(self) -> bytes:
         """Return the chunk."""
@@ -151,6 +156,8 @@ class StateHeader:
     def _fields(self) -> dict[str, object]:
         users = {} if self.auth is None else {"auth": self.auth}
         settings = {"settings": dict(self.membership.settings)} if self.membership.settings else {}
+        budgets = [[member_id, *budget] for member_id, budget in sorted(self.space.budgets.items())]
+        space = {} if self.space == SpaceState() else {"budgets": budgets, "space_alarm": self.space.alarm_member}
         without_settings = SNAPSHOT_FORMAT_WITH_USERS if users else SNAPSHOT_FORMAT
         before_4 = SNAPSHOT_FORMAT_WITH_SETTINGS if settings else without_settings
         return {
@@ -166,6 +173,7 @@ class StateHeader:
             "alarms": self.alarms,
             **users,
             **settings,
+            **space,
         }
 
     @classmethod
@@ -209,6 +217,10 @@ class StateHeader:
                 auth=dict(fields["auth"])
                 if "auth" in fields or fields["format"] == SNAPSHOT_FORMAT_WITH_USERS
                 else None,
+                space=SpaceState(
+                    {member_id: Budget(*sizes) for member_id, *sizes in fields.get("budgets", ())},
+                    fields.get("space_alarm", 0),
+                ),
             )
         except (ValueError, KeyError, TypeError) as error:
             raise DataDirError(f"{name}: the snapshot's header is not of this format: {error!r}") from error
@@ -271,7 +283,9 @@ class StateMachine:
         self.conf_changes: list[ConfChange] = []
         """Membership changes that were applied; the engine brings them to the Raft core."""
         self.no_space = False
-        """Whether NOSPACE is raised, by any member."""
+        """Whether etcd's NOSPACE is raised, by any member or client: it stops all growth until it is disarmed."""
+        self.space = SpaceState()
+        self.reserve_rejections = 0
         self.corrupt = False
         """Whether CORRUPT is raised, by any member."""
         self._alarms: dict[tuple[int, AlarmType.ValueType], None] = {}
@@ -298,6 +312,10 @@ class StateMachine:
             formats.LOGIN[0]: self._apply_login,
             formats.TOKENS_USED[0]: self._apply_tokens_used,
             formats.TOKENS_ENDED[0]: self._apply_tokens_ended,
+            formats.SPACE_BUDGET[0]: self._apply_space_budget,
+            formats.SPACE_ALARM[0]: self._apply_space_alarm,
+            formats.RESERVE_PUT[0]: self._apply_reserve_put,
+            formats.RESERVE_TXN[0]: self._apply_reserve_txn,
             formats.FORWARDED[0]: self._apply_forwarded,
             formats.NAMED[0]: self._apply_named,
         }
@@ -368,7 +386,7 @@ class StateMachine:
         if applier is None:
             raise _unknown_kind(inner[0])
         if who.user and self.auth.enabled:
-            if inner[0] == _TXN:
+            if inner[0] in _TXNS:
                 return self._apply_txn_of(who, inner, request, applier)
             if request is None and inner[0] in _PARSERS:
                 request = _PARSERS[inner[0]](inner[1:])
@@ -499,6 +517,39 @@ class StateMachine:
             self.operations += request.length
         return execute(self.store, request, self.headers.framed)
 
+    def _apply_reserve_put(self, data: bytes, request: object) -> Result | Job:
+        if not isinstance(request, PutRequest):
+            request = PutRequest.FromString(data[1:])
+        run(self._check_reserve([request]))
+        return self._trusted_appliers[formats.PUT[0]](data, request)
+
+    def _apply_reserve_txn(self, data: bytes, request: object) -> Result | Job:
+        if not isinstance(request, Txn):
+            return self._apply_txn_of(None, data, request, self._apply_reserve_txn)
+        steps = self._reserve_txn_slices(data, request)
+        return LongEntry(steps) if touches_more(self.store, request, APPLY_KEYS_AT_ONCE) else run(steps)
+
+    def _reserve_txn_slices(self, data: bytes, txn: Txn) -> Generator[None, None, Answer]:
+        yield from self._check_reserve((yield from path_slices(self.store, txn)))
+        return (yield from self._txn_slices(None, data, txn, self._trusted_appliers[formats.TXN[0]]))
+
+    def _check_reserve(self, operations: Iterable[Operation]) -> Generator[None, None, None]:
+        try:
+            yield from reserve.check_slices(self.store, self.lessor, smallest(self.space.budgets.values()), operations)
+        except errors.NoSpaceError:
+            self.reserve_rejections += 1
+            raise
+
+    def _apply_space_budget(self, data: bytes, request: object) -> Result:
+        member_id, *sizes = formats.decode_budget(data)
+        if self.membership.get(member_id) is not None:
+            self.space.budgets[member_id] = Budget(*sizes)
+        return b""
+
+    def _apply_space_alarm(self, data: bytes, request: object) -> Result:
+        self.space.alarm_member = formats.decode_alarm(data)
+        return b""
+
     def _apply_compact(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, CompactionRequest):
             request = CompactionRequest.FromString(data[1:])
@@ -555,8 +606,10 @@ class StateMachine:
         if request.action == AlarmRequest.ACTIVATE:
             self._alarms[alarm] = None
             changed = [alarm]
-        elif request.action == AlarmRequest.DEACTIVATE and alarm in self._alarms:
-            del self._alarms[alarm]
+        elif request.action == AlarmRequest.DEACTIVATE and alarm in self._all_alarms():
+            self._alarms.pop(alarm, None)
+            if alarm == (self.space.alarm_member, NOSPACE):
+                self.space.alarm_member = 0
             changed = [alarm]
         self._alarms_changed()
         return AlarmResponse(
@@ -603,6 +656,9 @@ class StateMachine:
                 self.conf_changes.append(_void(change))
                 return error
             log.info("changed the membership: %s", _described(change))
+            for single in change.changes:
+                if self.membership.get(single.node_id) is None:
+                    self.space.budgets.pop(single.node_id, None)
         self.conf_changes.append(change)
         return b""
 
@@ -643,9 +699,14 @@ class StateMachine:
             raise errors.CorruptError
         return execute_slices(self.store, txn, self.headers.framed)
 
-    def alarms(self) -> list[AlarmMember]:
-        """List the active alarms."""
-        return [AlarmMember(memberID=member_id, alarm=kind) for member_id, kind in sorted(self._alarms)]
+    def alarms(self, *, lasting_only: bool = False) -> list[AlarmMember]:
+        """List the active alarms; with ``lasting_only`` not the one that clears by itself."""
+        alarms = self._alarms if lasting_only else self._all_alarms()
+        return [AlarmMember(memberID=member_id, alarm=kind) for member_id, kind in sorted(alarms)]
+
+    def _all_alarms(self) -> set[tuple[int, AlarmType.ValueType]]:
+        raised_by = self.space.alarm_member
+        return {*self._alarms, (raised_by, NOSPACE)} if raised_by else set(self._alarms)
 
     def _alarms_changed(self) -> None:
         raised = [kind for _, kind in self._alarms]
@@ -705,6 +766,7 @@ class StateMachine:
             [],
             sorted(self._alarms),
             None if self.auth.is_untouched else self.auth.snapshot(),
+            self.space,
         )
         return chain(header.encode_slices(self.lessor.snapshot_slices()), self.store.snapshot())
 
@@ -751,6 +813,7 @@ class StateMachine:
         self.conf_state = header.conf_state
         self.applied_index = self.restored_index = header.index
         self.applied_term = header.term
+        self.space = header.space
         self._alarms = dict.fromkeys(header.alarms)
         self._alarms_changed()
         self.store.adopt(store)

@@ -8,8 +8,10 @@ from collections.abc import Callable, Mapping
 
 from kvserver.metrics import Histogram, Value
 from kvserver.node.core.engine import Engine
+from kvserver.node.core.space import memory_of
 from kvserver.node.shell.delays import NOTABLE_SECONDS
 from kvserver.node.shell.driver import Measurements
+from kvserver.proto.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
 from kvserver.runtime import Clock
 
 STALL_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
@@ -62,7 +64,7 @@ class Monitor(Measurements):
             self.gc_pauses.observe(self._clock.monotonic() - self._gc_started)
 
 
-def node_samples(engine: Engine, monitor: Monitor, quota_bytes: int) -> Callable[[], Mapping[str, Value]]:
+def node_samples(engine: Engine, monitor: Monitor) -> Callable[[], Mapping[str, Value]]:
     """Make the source of the node's metrics: its counters, read at each scrape."""
 
     def samples() -> Mapping[str, Value]:
@@ -84,7 +86,7 @@ def node_samples(engine: Engine, monitor: Monitor, quota_bytes: int) -> Callable
             "etcd_server_slow_apply_total": monitor.slow_applies,
             "etcd_server_slow_read_indexes_total": engine.reads_slow,
             "etcd_server_read_indexes_failed_total": engine.reads_failed,
-            "etcd_server_quota_backend_bytes": quota_bytes,
+            "etcd_server_quota_backend_bytes": engine.settings.quota_bytes,
             "etcd_server_apply_duration_seconds": {("v3", "Batch", "true"): monitor.apply_seconds},
             "etcd_disk_wal_fsync_duration_seconds": monitor.fsync_seconds,
             "etcd_disk_backend_commit_duration_seconds": monitor.fsync_seconds,
@@ -114,6 +116,23 @@ def node_samples(engine: Engine, monitor: Monitor, quota_bytes: int) -> Callable
             "kvserver_gc_pause_seconds": monitor.gc_pauses,
             "kvserver_wal_batch_entries": monitor.batch_entries,
         }
-        return values
+        return values | _space_samples(engine)
 
     return samples
+
+
+def _space_samples(engine: Engine) -> dict[str, Value]:
+    machine, manager = engine.machine, engine.space
+    usage = manager.usage()
+    raised = {alarm.alarm for alarm in machine.alarms()}
+    return {
+        "kvserver_alarm_active": {(AlarmType.Name(kind),): int(kind in raised) for kind in (NOSPACE, CORRUPT)},
+        "kvserver_space_policy": {(engine.settings.space_policy,): 1},
+        "kvserver_space_usage_ratio": usage.total,
+        "kvserver_space_live_ratio": usage.live,
+        "kvserver_space_rejections_total": manager.rejections,
+        "kvserver_pressure_compaction_enabled": int(engine.settings.compacts_under_pressure),
+        "kvserver_pressure_compactions_total": manager.compactions,
+        "kvserver_memory_budget_bytes": manager.budget.memory_bytes,
+        "kvserver_store_memory_bytes": sum(memory_of(machine.store, len(machine.lessor))),
+    }
