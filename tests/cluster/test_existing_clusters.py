@@ -52,7 +52,7 @@ def test_a_plain_cluster_gets_a_token_once_its_last_member_has_moved(tmp_path: P
         third.stop()
         third.program = old
         assert third.start(wait=False).wait_end() == 1
-        assert "snapshot format 3" in third.log_tail()
+        assert "this version reads up to 2" in third.log_tail()
 
 
 def test_a_cluster_with_certificates_by_hand_signs_with_their_authorities(tmp_path: Path) -> None:

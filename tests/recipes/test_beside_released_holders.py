@@ -1,4 +1,4 @@
-"""Holders of an earlier release, ``etcdctl lock`` and this release take their turns in one queue."""
+"""Holders of earlier releases, ``etcdctl lock`` and this release take their turns in one queue."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from recipes import Client
 from tests.recipes.referee import judged
-from tests.released.checkout import ROOT, SECOND, checkout
+from tests.released.checkout import ROOT, SECOND, THIRD, checkout
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -22,7 +22,7 @@ import asyncio, sys
 from recipes import Client, Lock, Put, Semaphore
 try:
     from recipes._parts import contender
-except ImportError:  # the earlier release
+except ImportError:  # 0.2.0
     from recipes._base import contender
 
 contender.LOOK_SECONDS = 600  # who is not woken waits for ever
@@ -52,7 +52,7 @@ async def test_each_wakes_the_other_and_only_holders_write(
         await asyncio.create_subprocess_exec(
             *command, env={**os.environ, "PYTHONPATH": str(code)}, stdin=subprocess.PIPE
         )
-        for code in (checkout(SECOND), ROOT)
+        for code in (checkout(SECOND), checkout(THIRD), ROOT)
     ]
     processes = list(programs)
     leases: set[int] = set()
@@ -81,4 +81,4 @@ async def test_each_wakes_the_other_and_only_holders_write(
     for lease in leases.intersection(await kv.leases()):  # etcdctl leaves them to expire
         await kv.revoke_lease(lease)
     referee.check()
-    assert referee.accepted == 4 * TASKS
+    assert referee.accepted == 2 * TASKS * len(programs)

@@ -1,4 +1,4 @@
-"""What an earlier release stored opens whole, and that release can go on with it afterwards."""
+"""What an earlier release stored opens whole, and that release refuses the upgraded directory without harming it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from recipes.sync import Client
 from tests.interop.stores import file_of, store_of
-from tests.released.checkout import FIRST, SECOND, server
+from tests.released.checkout import FIRST, RELEASES, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
 
 pytestmark = pytest.mark.processes
@@ -16,19 +16,17 @@ pytestmark = pytest.mark.processes
 
 @pytest.mark.parametrize(
     ("releases", "restored"),
-    [((FIRST, None), False), ((SECOND, None, SECOND, None), True), ((None, SECOND), False)],
-    ids=["from 0.1.0", "restored by 0.2.0, to and fro", "back to 0.2.0"],
+    [((FIRST,), False), ((SECOND,), True), ((THIRD,), True), (RELEASES, False)],
+    ids=["from 0.1.0", "restored by 0.2.0", "restored by 0.3.0", "through every release"],
 )
-def test_a_member_with_a_wal_dir_changes_its_release(
-    tmp_path: Path, releases: tuple[str | None, ...], restored: bool
-) -> None:
+def test_a_member_with_a_wal_dir_changes_its_release(tmp_path: Path, releases: tuple[str, ...], restored: bool) -> None:
     args = [f"--wal-dir={tmp_path / 'log'}"]
     expected = []
     if restored:
         (tmp_path / "backup.db").write_bytes(file_of(store_of([("put", b"n/", b"saved")])))
         args.append(f"--initial-snapshot={tmp_path / 'backup.db'}")
         expected.append("saved")
-    programs = [server(release) if release else OURS for release in releases]
+    programs = [*map(server, releases), OURS]
     with ClusterProcesses(programs[0], 1, args=args) as cluster:
         member = cluster["m1"]
         for number, program in enumerate(programs):
@@ -41,3 +39,9 @@ def test_a_member_with_a_wal_dir_changes_its_release(
                 kv.put(f"n/{number}b", "in the log")
                 expected += ["in a snapshot", "in the log"]
             member.kill()
+        member.program = programs[-2]
+        assert member.start(wait=False).wait_end() == 1
+        assert "this version reads" in member.log_tail()
+        member.program = OURS
+        with Client(member.start().endpoint, timeout=30) as kv:
+            assert [item.text for item in kv.range("n/", prefix=True)] == expected

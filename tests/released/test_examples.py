@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import FIRST, ROOT, SECOND, checkout
+from tests.released.checkout import FIRST, ROOT, SECOND, THIRD, checkout
 
 __all__ = ["kv_node"]
 
@@ -66,9 +66,12 @@ def test_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
     assert run(name, kv_node) == promised(checkout(FIRST, "examples") / f"examples/{name}.py")
 
 
-@pytest.mark.parametrize("name", ["multilock", "pubsub", "queue", "ratelimiter"])
-def test_what_the_second_release_added_or_rewrote_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
-    assert run(name, kv_node, SECOND) == promised(checkout(SECOND, "examples") / f"examples/{name}.py")
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [(SECOND, "multilock"), (SECOND, "pubsub"), (SECOND, "queue"), (SECOND, "ratelimiter"), (THIRD, "cron")],
+)
+def test_what_a_later_release_added_or_rewrote(release: str, name: str, kv_node: EmbeddedNode) -> None:
+    assert run(name, kv_node, release) == promised(checkout(release, "examples") / f"examples/{name}.py")
 
 
 def test_a_queue_does_the_same_but_for_the_second_try_which_waits(kv_node: EmbeddedNode) -> None:

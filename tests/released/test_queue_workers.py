@@ -1,4 +1,4 @@
-"""Thirty workers of this release and the one before share a queue, while some are killed and some stand still.
+"""Thirty workers of this release and the two before share a queue, while some are killed and some stand still.
 
 The store's history is the judge. ``QUEUE_WORKERS_ITEMS=20000 QUEUE_WORKERS_PROCESSES=30`` make a long run of it.
 """
@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Queue, WatchEvent
-from tests.released.checkout import ROOT, SECOND, checkout
+from tests.released.checkout import ROOT, SECOND, THIRD, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
@@ -103,7 +103,7 @@ class Judge:
 @pytest.mark.parametrize("program", ["etcd", "kvserver"])
 async def test_each_item_is_finished_once(program: str) -> None:
     judge = Judge()
-    releases = (ROOT, checkout(SECOND))
+    releases = (ROOT, checkout(THIRD), ROOT, checkout(SECOND), ROOT, checkout(THIRD))
     flags = ["--unsafe-no-fsync"]
     # Not on etcd 3.5.1, which panics when a worker is killed during a txn of reads.
     server = GenuineEtcd(release=newest(), args=flags) if program == "etcd" else NodeProcess(args=flags)
@@ -116,7 +116,7 @@ async def test_each_item_is_finished_once(program: str) -> None:
             queue, ids = Queue(kv, "mail"), []
             for batch in range(ITEMS // 50):
                 ids += await queue.put_many([str(number) for number in range(50)], priority=batch % 3)
-            fleet = [stack.enter_context(workers(releases[n % 2], server.endpoint, n)) for n in range(PROCESSES)]
+            fleet = [stack.enter_context(workers(releases[n % 6], server.endpoint, n)) for n in range(PROCESSES)]
             killed, paused, others = set(range(2)), set(range(2, 4)), set(range(4, PROCESSES))
             while len(judge.busy) < PROCESSES:
                 judge.see(await events.next())

@@ -1,4 +1,4 @@
-"""Processes on the first release and on this one keep a timetable together, also after one had a wrong clock."""
+"""Processes on earlier releases and on this one keep a timetable together, also after one had a wrong clock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.checkout import FIRST, ROOT, checkout
+from tests.released.checkout import FIRST, ROOT, THIRD, checkout
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.processes
@@ -50,6 +50,6 @@ def test_the_first_release_goes_on_after_this_one_has_freed_the_times_of_a_wrong
         right = times(first, node)
         wrong = times(first, node, ahead=YEAR_SECONDS)
         assert (wrong[0] - right[-1]).days >= 364, "it stops the job for a year"
-        found = [*right, *times(ROOT, node), *times(first, node), *times(ROOT, node)]
+        found = [*right, *times(ROOT, node), *times(first, node), *times(checkout(THIRD), node), *times(ROOT, node)]
     assert found == sorted(set(found)), "each time falls to one process"
     assert (found[-1] - found[0]).total_seconds() < 100

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import re
 import urllib.request
 from base64 import b64encode
+from pathlib import Path
 
 import pytest
 
+from kvserver.version import PEER_VERSION, cluster_version_of
 from recipes.errors import ClientError
 from recipes.sync import Client
-from tests.released.checkout import FIRST, SECOND, server
+from tests.cluster.machines import JoiningProcess, Machines, context_of
+from tests.released.checkout import FIRST, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
-from tests.support.waiting import until
+from tests.support.waiting import SECONDS_MAX, until
 from tests.support.writing import writing
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+
+UPGRADED = f"enabled capabilities for version {cluster_version_of(PEER_VERSION)}"
 
 
 def cluster_version(member: MemberProcess) -> str:
@@ -23,10 +29,15 @@ def cluster_version(member: MemberProcess) -> str:
         return str(json.load(answer)["etcdcluster"])
 
 
-def run_with(member: MemberProcess, program: tuple[str, ...]) -> None:
+def run_with(member: MemberProcess | JoiningProcess, program: tuple[str, ...]) -> None:
     member.stop()
     member.program = program
     member.start()
+
+
+def wait_for_writes(acknowledged: list[int]) -> None:
+    enough = len(acknowledged) + 20
+    until(lambda: len(acknowledged) > enough, "no writes")
 
 
 def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_moved() -> None:
@@ -43,8 +54,7 @@ def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_mov
             assert cluster_version(second) == "3.5.0"
             run_with(third, OURS)
             until(lambda: {cluster_version(one) for one in cluster.members.values()} == {"3.7.0"}, "version stays")
-            before = len(acknowledged)
-            until(lambda: len(acknowledged) > before + 20, "no writes after the upgrade")
+            wait_for_writes(acknowledged)
         for member in cluster.members.values():
             with Client(member.endpoint) as kv:
                 found = {int(item.text) for item in kv.range("n/", prefix=True, serializable=False)}
@@ -56,17 +66,44 @@ def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_mov
         until(lambda: "agreed on 3.7.0" in third.log_tail(), "no refusal")
 
 
-def test_members_of_the_second_release_move_to_this_one_and_all_the_way_back() -> None:
-    old = server(SECOND)
-    with ClusterProcesses(old, args=["--snapshot-count=50"]) as cluster:
+@pytest.mark.parametrize("release", [SECOND, THIRD], ids=["0.2.0", "0.3.0"])
+def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_complete(release: str) -> None:
+    old = server(release)
+    with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
+        first, second, third = cluster.members.values()
+        rolled_back = [(first, OURS), (second, OURS), (first, old), (second, old)]
         with writing(cluster.endpoints) as acknowledged:
-            for program in (OURS, old):
-                for member in cluster.members.values():
-                    run_with(member, program)
-                    enough = len(acknowledged) + 20
-                    until(lambda enough=enough: len(acknowledged) > enough, "no writes")
+            for member, program in [*rolled_back, (first, OURS), (second, OURS), (third, OURS)]:
+                run_with(member, program)
+                wait_for_writes(acknowledged)
+            for member in cluster.members.values():
+                until(lambda member=member: UPGRADED in member.log_path.read_text(), member.log_tail)
+            wait_for_writes(acknowledged)
         for member in cluster.members.values():
-            with Client(member.endpoint) as kv:
+            with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
+                assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
+        third.stop()
+        third.program = old
+        third.start(wait=False)
+        until(lambda: re.search("has agreed on|this version reads up to", third.log_tail()), third.log_tail)
+
+
+def test_a_cluster_with_a_join_token_is_upgraded_from_the_third_release(tmp_path: Path) -> None:
+    machines = Machines(tmp_path)
+    for machine in machines:
+        machine.program = server(THIRD)
+    with machines:
+        endpoints = ",".join(machine.client_url for machine in machines)
+        members = {member["ID"] for member in machines["m1"].members()}
+        with writing(endpoints, tls=context_of(machines["m1"].admin_env())) as acknowledged:
+            for machine in machines:
+                wait_for_writes(acknowledged)
+                run_with(machine, OURS)
+            machines["m1"].wait_logged(UPGRADED)
+            wait_for_writes(acknowledged)
+        for machine in machines:
+            assert {member["ID"] for member in machine.members()} == members
+            with machine.client() as kv:
                 assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
