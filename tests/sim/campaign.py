@@ -36,6 +36,8 @@ FAULTS = (
     "watcher held",
     "bookmark",
     "rights",
+    "full store",
+    "pressure",
 )
 """What has to strike somewhere in a few dozen runs."""
 

@@ -25,6 +25,7 @@ from tests.faults.checker import Call, Event, HistoryError, Put, Request, check
 from tests.faults.translation import key_value
 from tests.raft.invariants import Invariants
 from tests.sim.clients import ALL, Client, History, Lines
+from tests.sim.filling import STORE_SHARE, Filler, draw_budget
 from tests.sim.governing import Citizen, Governor, Registry, check_rights
 from tests.sim.host import Host, SimDriver
 from tests.sim.leasing import Holder, Lease, check_leases
@@ -96,6 +97,7 @@ class Cluster:
         self.clients = [Client(f"c{n}", self.history, options.think_seconds) for n in range(options.clients)]
         self.watchers = [Watcher(f"w{n}", self.history) for n in range(options.watchers)]
         self.holders = [Holder(f"h{n}", self.history, self.leases) for n in range(options.holders)]
+        self.fillers = [Filler("filler", self.history)] if options.small_budgets else []
         self.registry = Registry(self.history)
         names = self.history.citizens = [f"u{n}" for n in range(options.citizens)]
         self.citizens = [Citizen(name, self.history) for name in names]
@@ -106,6 +108,7 @@ class Cluster:
 
     def _config(self, name: str, urls: dict[str, str], state: str = "new") -> Config:
         options = self.options
+        budget = draw_budget(self.world.rng) if options.small_budgets else {"memory_budget_bytes": 1 << 33}
         return Config(
             name=name,
             data_dir="/data",
@@ -119,6 +122,7 @@ class Cluster:
             watch_progress_notify_interval=3,
             auth_token_ttl=1_000_000,  # clocks jump
             pre_vote=options.pre_vote,
+            **budget,
         )
 
     def _add(self, config: Config, member_id: int, view: ClusterView | None = None) -> Host:
@@ -187,8 +191,17 @@ class Cluster:
         if machine.applied_index != host.applied:
             host.applied = machine.applied_index
             store = machine.store
-            state = (store.revision, store.compact_revision, len(store), len(machine.lessor))
+            space = (
+                store.size_bytes - store.history_bytes,
+                machine.space.alarm_member,
+                *sorted(machine.space.budgets.items()),
+            )
+            state = (store.revision, store.compact_revision, len(store), len(machine.lessor), space)
             self.invariants.applied(host.applied, hash(state))
+            if machine.space.alarm_member:
+                self.world.note("full store", host.name)
+            if engine.space.is_removing and engine.space.compactions:
+                self.world.note("pressure", host.name)
             if store.revision > self.revision:
                 self._learn(store)
 
@@ -221,6 +234,8 @@ class Cluster:
             if self.options.small_slices:
                 for name, size in SMALL_SLICES.items():
                     patches.enter_context(mock.patch(name, size))
+            if self.options.small_budgets:
+                patches.enter_context(mock.patch.object(limits, "MEMORY_STORE_SHARE", STORE_SHARE))
             self._run()
 
     def _run(self) -> None:
@@ -231,6 +246,8 @@ class Cluster:
         world.note("calm")
         self.network.options = NetworkOptions()
         self.storm.calm()
+        for filler in self.fillers:
+            filler.stop()
         self._recover()
         world.run_until(world.now + CALM_SECONDS)
         self._judge()
@@ -279,6 +296,8 @@ class Cluster:
             if process is None:
                 raise HistoryError(f"{host.name} ended in the calm")
             machine = process.engine.machine
+            if machine.alarms():
+                raise HistoryError(f"{host.name} still has an alarm, with {process.engine.space.usage()}")
             states[host.name] = (
                 machine.applied_index,
                 machine.store.hash_kv(),

@@ -56,6 +56,7 @@ SPLITS = replace(
 )
 DEPOSED = replace(SPLITS, seconds=60, partitions=40, clock_rates=60, watchers=0, holders=0)
 COMPACTED = replace(CALM, compactions=60)
+FULL = replace(CALM, small_budgets=True)
 SAVING = replace(CRASHES, snapshot_count=20)
 GUARDED = replace(CALM, citizens=6, clients=1, watchers=0, holders=0, network=NetworkOptions(delay_max=0.3))
 """Members that learn late what was decided."""
@@ -181,6 +182,14 @@ def _by_its_own_clock(put: Any) -> Any:
     return change
 
 
+def _by_its_own_budget(check: Any) -> Any:
+    def change(self: StateMachine, operations: Any) -> Any:
+        own = self.space.budgets.get(self.headers.member_id)
+        return check(self, operations if own == min(self.space.budgets.values(), default=None) else [])
+
+    return change
+
+
 def _never_judged(check: Any) -> Any:
     return lambda self, *request: None
 
@@ -234,6 +243,7 @@ MUTANTS = [
     Mutant("reads its own state as if it were alone", _replaced(Engine, "read", _reads_at_once), SPLITS),
     Mutant("applies entries twice after an election", _replaced(StateMachine, "apply", _again_in_new_terms), CRASHES),
     Mutant("applies entries by its own clock", _replaced(StateMachine, "_apply_put", _by_its_own_clock), CALM),
+    Mutant("judges the reserve by its own budget", _replaced(StateMachine, "_check_reserve", _by_its_own_budget), FULL),
     Mutant("answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS),
     Mutant("proposes again what may have been taken", _replaced(proposals, "_NOT_TAKEN", _asks_again), SPLITS),
     Mutant("ends leases at an election", _replaced(Lessor, "promote", _ended_by_elections), SPLITS),

@@ -64,6 +64,8 @@ class Options:
     """Users whose rights change; with any, authentication is enabled."""
     small_slices: bool = False
     """Whether every txn, range and revoke takes many steps, as very large ones do."""
+    small_budgets: bool = False
+    """Whether members have small and unequal budgets, which a producer fills again and again."""
 
     @classmethod
     def draw(cls, rng: Random) -> Options:
@@ -107,4 +109,5 @@ class Options:
             sizes=often(0, 0, 6),
             citizens=rng.choice((0, 0, 2)),
             small_slices=rng.random() < 0.25,
+            small_budgets=rng.random() < 0.3,
         )

@@ -50,7 +50,7 @@ def check_slices(
     allowance = _lease_allowance(budget)
     attached: Counter[int] = Counter()
     deletes: list[DeleteRangeRequest] = []
-    added = 0
+    added = permanent = 0
     for number, request in enumerate(operations, 1):
         if number % SLICE_OPERATIONS == 0:
             yield
@@ -64,12 +64,15 @@ def check_slices(
                 added += 0 if is_small else len(request.value) - len(decode(current).value)
                 continue
             size += _KEY_OVERHEAD_BYTES
-            if request.lease and is_small:
-                attached[request.lease] += 1
-                if (lessor.key_count(request.lease) + attached[request.lease]) * size <= allowance:
-                    added -= len(request.key) + _KEY_OVERHEAD_BYTES + _COMPANION_VALUE_BYTES
-                    continue
-            added += size
+            if not request.lease:
+                permanent += size
+                continue
+            attached[request.lease] += 1
+            if is_small and (lessor.key_count(request.lease) + attached[request.lease]) * size <= allowance:
+                permanent -= len(request.key) + _KEY_OVERHEAD_BYTES + _COMPANION_VALUE_BYTES
+            else:
+                added += size
+    added += max(permanent, 0)
     if added > 0 and not (yield from _frees(store, deletes, added - limits.RESERVE_SMALL_BYTES)):
         raise errors.NoSpaceError
 

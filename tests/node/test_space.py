@@ -1,0 +1,333 @@
+"""``--space-policy=auto``: compaction under pressure, the reserve, the self-clearing alarm, and unequal members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from google.protobuf.message import Message
+
+from kvserver import errors, limits
+from kvserver.mvcc.txn import Txn
+from kvserver.node.core import formats
+from kvserver.node.core.membership import removal
+from kvserver.proto import rpc_pb2 as pb
+from tests.node.cluster import Cluster, request, running
+from tests.node.shell import MEMBER, Shell, Ticket, put, txn
+from tests.node.test_guarded import DENIED, Client, do, guarded, told
+
+QUOTA = 200_000
+AUTO = {"cluster_version": "3.7.0+4", "space_policy": "auto", "compacts_under_pressure": True, "quota_bytes": QUOTA}
+MIB = 1024 * 1024
+VALUE = bytes(900)
+QUIET_TICKS = round(10 * limits.SPACE_ALARM_QUIET_SECONDS) + 2
+
+CALLS = {pb.PutRequest: "put", pb.TxnRequest: "txn", pb.DeleteRangeRequest: "delete_range"}
+
+
+def member(**changes: object) -> Shell:
+    shell = Shell(**{**AUTO, **changes})
+    shell.service.request_bytes_max = MIB
+    shell.ticks()
+    return shell
+
+
+def submit(shell: Shell, message: Message) -> Ticket:
+    """Begin a write as a client's call does."""
+    ticket = Ticket(shell, message)
+    parsed = Txn(message) if isinstance(message, pb.TxnRequest) else message
+    getattr(shell.service, CALLS.get(type(message), "lease_grant"))(message.SerializeToString(), parsed, ticket)
+    return ticket
+
+
+def accepts(shell: Shell, message: Message, settle: Callable[[], None] | None = None) -> bool:
+    """Return whether a write is applied; False if it is rejected for lack of space. No time passes."""
+    ticket = submit(shell, message)
+    (settle or shell.settle)()
+    if not ticket.done:  # it was rejected together with others in flight, and is retried at the next tick
+        shell.ticks(settled=False)
+        (settle or shell.settle)()
+    assert isinstance(ticket.result, bytes | errors.NoSpaceError), ticket.result
+    return isinstance(ticket.result, bytes)
+
+
+def fill(shell: Shell, settle: Callable[[], None] | None = None, value: bytes = VALUE) -> int:
+    """Put new keys until one is rejected, and then small ones; return how many of the first were accepted."""
+    count = next(n for n in range(100_000) if not accepts(shell, put(b"item/%05d" % n, value), settle))
+    next(n for n in range(100_000) if not accepts(shell, put(b"rest/%05d" % n, b""), settle))
+    return count
+
+
+def alarms(shell: Shell) -> list[int]:
+    return [alarm.alarm for alarm in shell.machine.alarms()]
+
+
+def put_op(key: bytes, value: bytes = b"v", lease: int = 0) -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))
+
+
+def delete_op(key: bytes, end: bytes = b"") -> pb.RequestOp:
+    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
+
+
+def delete_items() -> pb.DeleteRangeRequest:
+    return pb.DeleteRangeRequest(key=b"item/", range_end=b"item0")
+
+
+# -- history ----------------------------------------------------------------------------------------------------------
+
+
+def test_history_is_kept_up_to_the_pressure_and_then_compacted_to_about_half() -> None:
+    shell = member()
+    store = shell.machine.store
+    while store.size_bytes < 0.69 * QUOTA:
+        assert accepts(shell, put(b"k", VALUE))
+    shell.ticks(3)
+    assert store.compact_revision == -1
+    while store.size_bytes < 0.71 * QUOTA:
+        assert accepts(shell, put(b"k", VALUE))
+    shell.ticks(3)
+    assert 0.4 * QUOTA < store.size_bytes <= 0.5 * QUOTA
+    assert shell.engine.space.compactions > 0
+
+
+def test_a_burst_of_overwrites_waits_for_compaction_and_so_does_a_new_key_among_them() -> None:
+    shell = member()
+    tickets = [submit(shell, put(b"new%d" % n if n % 50 == 49 else b"k", bytes(10_000))) for n in range(200)]
+    while not all(ticket.done for ticket in tickets):
+        shell.ticks()
+        assert shell.machine.store.size_bytes <= QUOTA
+    assert all(isinstance(ticket.result, bytes) for ticket in tickets)
+    assert alarms(shell) == []
+
+
+def test_old_history_goes_although_the_revisions_before_it_are_live() -> None:
+    shell = member()
+    for number in range(1000):
+        assert accepts(shell, put(b"live/%d" % number))
+    for _ in range(50):
+        assert accepts(shell, put(b"k", bytes(20_000)))
+
+
+def test_writes_go_on_after_one_delete_whose_tombstones_fill_the_memory() -> None:
+    shell = member(quota_bytes=1 << 30, memory_bytes=limits.MEMORY_BUDGET_BYTES_MIN)
+    for start in range(0, 23_000, 1000):
+        assert accepts(shell, txn(*(put_op(b"item/%05d" % n, b"") for n in range(start, start + 1000))))
+    assert accepts(shell, delete_items())
+    shell.ticks(settled=False)
+    assert shell.engine.space.usage().total > 1
+    assert accepts(shell, put(b"k"))
+    shell.ticks(5)
+    assert shell.engine.space.usage().total < 0.1
+
+
+def test_without_compaction_history_counts_as_data_until_a_client_compacts() -> None:
+    shell = member(compacts_under_pressure=False)
+    for _ in range(150):
+        assert accepts(shell, put(b"k", VALUE))
+    assert fill(shell) < 50
+    assert shell.machine.store.compact_revision == -1
+    shell.do(pb.CompactionRequest(revision=shell.machine.store.revision))
+    shell.ticks(QUIET_TICKS)
+    assert accepts(shell, put(b"new", VALUE))
+    assert alarms(shell) == []
+
+
+def test_a_write_that_waits_in_vain_is_rejected_and_one_that_waits_at_a_stop_is_answered() -> None:
+    shell = member()
+    shell.machine.store.pin(1)  # as a backup does that is read slowly
+    while True:
+        ticket = submit(shell, put(b"k", bytes(10_000)))
+        for _ in range(100):
+            shell.turn(), shell.written(), shell.work()
+        if not ticket.done:
+            break
+    for _ in range(shell.engine.settings.request_timeout_ticks):
+        shell.ticks(settled=False)
+    assert type(ticket.result) is errors.NoSpaceError
+    ticket = submit(shell, put(b"k", bytes(10_000)))
+    shell.engine.stop()
+    assert type(ticket.result) is errors.StoppedError
+
+
+# -- the reserve ------------------------------------------------------------------------------------------------------
+
+EXISTS = pb.Compare(key=b"item/00000", target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0)
+GROWS = put_op(b"new", VALUE)
+
+
+@pytest.mark.parametrize(
+    ("message", "admitted"),
+    [
+        pytest.param(put(b"new"), False, id="a new key"),
+        pytest.param(txn(GROWS, delete_op(b"absent")), False, id="a new key and a delete of nothing"),
+        pytest.param(pb.LeaseGrantRequest(ID=2, TTL=10), True, id="a session"),
+        pytest.param(pb.PutRequest(key=b"lock", value=b"me", lease=1), True, id="a leased key"),
+        pytest.param(pb.PutRequest(key=b"big", value=bytes(5000), lease=1), False, id="a large leased key"),
+        pytest.param(txn(put_op(b"claims/1", lease=1), put_op(b"tries/1")), True, id="a claim and its count"),
+        pytest.param(txn(put_op(b"claims/1", lease=1), GROWS), False, id="a new key behind a leased one"),
+        pytest.param(txn(*(put_op(b"m/%d" % n, lease=1) for n in range(100))), False, id="many keys on one lease"),
+        pytest.param(put(b"item/00000", bytes(2000)), True, id="a small update"),
+        pytest.param(put(b"item/00000", bytes(5000)), False, id="an update that grows large"),
+        pytest.param(put(b"large", bytes(6000)), True, id="a large update that does not grow"),
+        pytest.param(txn(delete_op(b"item/00000"), put_op(b"result", bytes(2000))), True, id="an acknowledgement"),
+        pytest.param(txn(delete_op(b"item/00000"), put_op(b"result", bytes(8000))), False, id="a large result"),
+        pytest.param(txn(*[delete_op(b"item/00000")] * 9, put_op(b"r", bytes(8000))), False, id="one delete, repeated"),
+        pytest.param(txn(delete_op(b"item/", b"item0"), put_op(b"floor", bytes(8000))), True, id="a trim"),
+        pytest.param(pb.TxnRequest(compare=[EXISTS], failure=[GROWS]), True, id="growth on the branch not taken"),
+        pytest.param(
+            txn(pb.RequestOp(request_txn=pb.TxnRequest(compare=[EXISTS], success=[GROWS]))), False, id="nested growth"
+        ),
+        pytest.param(txn(*(put_op(b"n/%d" % n, b"") for n in range(300))), False, id="a long txn that grows"),
+        pytest.param(
+            txn(*(delete_op(b"item/%05d" % n) for n in range(300)), GROWS), True, id="a long txn that shrinks"
+        ),
+    ],
+)
+def test_a_full_store_admits_what_keeps_applications_alive(message: Message, admitted: bool) -> None:
+    shell = member()
+    assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=600))
+    assert accepts(shell, put(b"large", bytes(6000)))
+    fill(shell)
+    revision = shell.machine.store.revision
+    assert accepts(shell, message) == admitted
+    assert admitted or shell.machine.store.revision == revision
+    restarted = shell.after_crash(quota_bytes=1 << 30)  # the log decides, not the flags
+    assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_leases_count_and_long_ones_leave_room_for_sessions() -> None:
+    shell = member()
+    long = next(n for n in range(1, 10_000) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=86_400)))
+    short = next(n for n in range(long, 10_000) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=60)))
+    assert long * limits.QUOTA_LEASE_BYTES == pytest.approx(0.95 * QUOTA, rel=0.01)
+    assert short * limits.QUOTA_LEASE_BYTES == pytest.approx(QUOTA, rel=0.01)
+    assert not accepts(shell, pb.PutRequest(key=b"lock", value=bytes(100), lease=1))  # the reserve is used up
+    assert accepts(shell, txn(delete_op(b"k")))
+
+
+def test_a_reserve_write_needs_the_same_permissions_and_reveals_nothing_without_them() -> None:
+    cluster, _ = guarded(3, **AUTO)
+    ann, bob = (Client(cluster.followers()[0], user) for user in ("ann", "bob"))
+    full = told(errors.NoSpaceError)
+    next(n for n in range(1000) if do(cluster, ann, "KV/Put", put(b"a/%d" % n, VALUE)) == full)
+    assert isinstance(do(cluster, ann, "KV/Put", put(b"a/0", VALUE)), bytes)
+    for key in (b"a/0", b"a/new"):
+        assert do(cluster, bob, "KV/Put", put(key, VALUE)) == told(DENIED)
+        assert do(cluster, bob, "KV/Txn", txn(put_op(key, VALUE))) == told(DENIED)
+    cluster.check_equal()
+
+
+# -- the alarm --------------------------------------------------------------------------------------------------------
+
+
+def test_the_alarm_lasts_while_the_store_is_full_also_across_a_restart_and_then_clears() -> None:
+    shell = member()
+    fill(shell)
+    assert alarms(shell) == [pb.NOSPACE]
+    assert shell.machine.alarms(lasting_only=True) == []  # so a backup does not make it permanent
+    shell.defragment()
+    shell.settle()
+    shell = shell.after_crash()
+    shell.ticks(QUIET_TICKS)
+    assert alarms(shell) == [pb.NOSPACE]
+    assert accepts(shell, delete_items())
+    assert accepts(shell, put(b"new", VALUE))
+    shell.ticks(QUIET_TICKS)
+    assert alarms(shell) == []
+
+
+def test_the_alarm_clears_when_the_quota_is_raised() -> None:
+    shell = member()
+    fill(shell)
+    shell = shell.after_crash(quota_bytes=2 * QUOTA)
+    shell.ticks(QUIET_TICKS)
+    assert alarms(shell) == []
+    assert accepts(shell, put(b"new", VALUE))
+
+
+def test_an_alarm_that_a_client_raised_stays_and_stops_reserve_writes_too() -> None:
+    shell = member()
+    fill(shell)
+    shell.do(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=pb.NOSPACE))
+    assert not accepts(shell, put(b"item/00000"))
+    assert accepts(shell, delete_items())
+    shell.ticks(2 * QUIET_TICKS)
+    assert alarms(shell) == [pb.NOSPACE]
+    assert not accepts(shell, put(b"new"))
+    shell.do(pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=MEMBER, alarm=pb.NOSPACE))
+    assert accepts(shell, put(b"new"))
+
+
+def test_under_the_etcd_policy_history_that_is_being_removed_raises_no_alarm() -> None:
+    shell = Shell(quota_bytes=10_000)
+    for _ in range(100):
+        shell.do(put(b"k", VALUE))
+    shell.propose(pb.CompactionRequest(revision=shell.machine.store.revision))
+    shell.settle(work=False)
+    assert shell.machine.store.size_bytes > 10_000
+    shell.ticks(settled=False)
+    ticket = submit(shell, put(b"new"))
+    shell.settle()
+    assert isinstance(ticket.result, bytes)
+    assert alarms(shell) == []
+
+
+# -- several members --------------------------------------------------------------------------------------------------
+
+
+def restart_with(cluster: Cluster, shell: Shell, **changes: object) -> Shell:
+    usual, cluster.changes = cluster.changes, {**cluster.changes, **changes}
+    cluster.crash(shell.member_id)
+    cluster.changes = usual
+    restarted = cluster.members[shell.member_id]
+    cluster.until(lambda: restarted.engine.is_serving)
+    cluster.tick(2)
+    return restarted
+
+
+def test_the_smallest_budget_counts_while_its_member_is_down_and_until_it_is_removed() -> None:
+    cluster, leader = running(3, **{**AUTO, "quota_bytes": 10 * QUOTA})
+    small = restart_with(cluster, cluster.followers()[0], quota_bytes=QUOTA)
+    cluster.isolate(small.member_id)
+    assert 0.85 * QUOTA < fill(leader, cluster.settle) * len(VALUE) < 0.9 * QUOTA
+    cluster.heal()
+    cluster.tick(30)
+    cluster.check_equal()
+    assert alarms(small) == [pb.NOSPACE]
+    cluster.see_through(request(leader, removal(small.member_id)))
+    cluster.until(lambda: not alarms(leader))
+    assert accepts(leader, put(b"new", VALUE), cluster.settle)
+
+
+def test_the_smallest_memory_counts_with_the_overhead_of_each_key() -> None:
+    cluster, leader = running(3, **{**AUTO, "quota_bytes": 1 << 30, "memory_bytes": 1 << 40})
+    restart_with(cluster, cluster.followers()[0], memory_bytes=limits.MEMORY_BUDGET_BYTES_MIN)
+    leader.service.request_bytes_max = MIB
+    batches = (txn(*(put_op(b"%d/%d" % (batch, n), b"") for n in range(200))) for batch in range(200))
+    assert not all(accepts(leader, batch, cluster.settle) for batch in batches)
+    budget = leader.engine.space.budget.memory_bytes
+    assert budget < 7 * MIB
+    assert leader.machine.store.size_bytes < budget / 5
+
+
+def test_a_new_leader_clears_the_alarm_that_the_old_one_raised() -> None:
+    cluster, leader = running(3, **AUTO)
+    cluster.tick(2)
+    fill(leader, cluster.settle)
+    cluster.isolate(leader.member_id)
+    successor = cluster.elect([shell.member_id for shell in cluster.followers()])
+    assert alarms(successor) == [pb.NOSPACE]
+    assert accepts(successor, delete_items(), cluster.settle)
+    cluster.until(lambda: not alarms(successor))
+
+
+def test_beside_a_member_of_the_release_before_only_entries_that_it_knows_are_written() -> None:
+    shell = member(cluster_version="3.7.0")
+    for _ in range(500):
+        assert accepts(shell, put(b"k", VALUE))
+    fill(shell)
+    shell.ticks(3)
+    assert shell.machine.store.compact_revision > 0
+    kinds = {entry.data.removeprefix(formats.CLUSTER)[:1] for entry in shell.durable_entries() if not entry.type}
+    assert kinds == {b"", formats.MEMBER_PUBLISH, formats.CLUSTER_VERSION, formats.PUT, formats.COMPACT}
