@@ -13,7 +13,11 @@ TXN_OPERATIONS_MAX = 128
 """Operations in one list of a txn: etcd's default for ``--max-txn-ops``."""
 
 WAL_SEGMENT_BYTES = 64 * 1024 * 1024
-"""Size of a preallocated WAL segment: large enough that a rollover is rare, small enough that space comes back soon."""
+"""Size of a preallocated WAL segment, or an eighth of the quota if that is less. A snapshot is due when the log has
+grown by one segment, and by as much as the last snapshot is large."""
+
+LOG_BOUND_BYTES_MIN = 1024 * 1024
+"""The smallest WAL segment, and the least that the log may keep in memory, however small the quota."""
 
 WAL_ZERO_AHEAD_BYTES = 256 * 1024
 """Zeros written ahead of the log's end together with a batch: a block that was written before needs no journal commit
@@ -370,11 +374,11 @@ STATE_RETRY_TICKS = 10
 
 RAFT_KEPT_BYTES_MAX = 256 * 1024 * 1024
 """Data of applied entries that stay in memory for members that lag, however few entries that are: with the largest
-values --snapshot-catchup-entries alone would be gigabytes."""
+values --snapshot-catchup-entries alone would be gigabytes. Also at most the quota, and 1/16 of the memory budget."""
 
 RAFT_CATCHUP_BYTES_MAX = 512 * 1024 * 1024
 """Memory for entries that a member lacks which is being sent the state: enough for a minute of heavy writing. One that
-takes longer starts over with a newer state."""
+takes longer starts over with a newer state. Also at most 8 times the quota, and 1/8 of the memory budget."""
 
 RAFT_PENDING_READS_MAX = 4096
 """Read requests of all members that wait for the leader to confirm its leadership; a member batches its clients' reads
@@ -544,6 +548,7 @@ LEASE_TTL_MAX_SECONDS = 9_000_000_000
 """Longest lease, as the protocol has it."""
 
 RAFT_LOG_SLACK_ENTRIES = 256
+RAFT_LOG_SLACK_BYTES = 256 * 1024
 """Applied entries that may stay in memory beyond those wanted, so that they are dropped in batches."""
 
 THREAD_SWITCH_SECONDS = 0.00005

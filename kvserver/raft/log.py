@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from itertools import accumulate
 
 from kvserver.raft._invariant import InvariantError, check
 from kvserver.raft.messages import Entry, EntryType, InitialState, Snapshot
@@ -66,18 +67,17 @@ class RaftLog:
             term = entry.term
         self.commit = max(initial.hard_state.commit, snapshot.index)
         check(self.commit <= expected, "the initial commit index is beyond the last entry: entries are missing")
-        self.applied = snapshot.index
-        self.handed_committed = snapshot.index
+        self.applied = self.handed_committed = max(snapshot.index, initial.applied)
+        check(self.applied <= self.commit, "the initial applied index is beyond the commit index")
         self.stable = expected
         self.handed_stable = expected
         self.snapshot: Snapshot | None = None
         """A received snapshot that is not durable yet."""
-        self.bytes_total = sum([len(entry.data) for entry in self.entries])
-        self._mark_index = [snapshot.index]
-        self._mark_bytes = [0]
+        self._mark_index = list(range(snapshot.index, expected + 1))
+        self._mark_bytes = list(accumulate([len(entry.data) for entry in self.entries], initial=0))
+        self.bytes_total = self._mark_bytes[-1]
         self.conf_change_index = max((e.index for e in self.entries if e.type == EntryType.CONF_CHANGE), default=0)
         """At or above the last membership change in the log; 0 if there can be none."""
-        self.mark()
 
     # -- reading --------------------------------------------------------------------------------------------------
 

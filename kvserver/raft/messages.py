@@ -194,11 +194,14 @@ class InitialState(NamedTuple):
             cluster may be given its voters by ``Snapshot(0, 0, ConfState(voters=...))``; then every member that ever
             joins has to begin with the same, since it is not in the log. (``RawNode.bootstrap`` puts it there.)
         entries: those after the snapshot, without gaps.
+        applied: the application has applied the entries up to this index already; they are kept for members that lag.
+            The snapshot's configuration includes their changes.
     """
 
     hard_state: HardState = HardState()
     snapshot: Snapshot = Snapshot()
     entries: tuple[Entry, ...] | list[Entry] = ()
+    applied: int = 0
 
 
 class Ready:

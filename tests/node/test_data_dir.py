@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -17,7 +18,7 @@ DATA = Path("/data")
 
 
 def start(fs: SimFileSystem) -> DataDir:
-    data_dir = open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2))
+    data_dir = open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2), segment_bytes=1024)
     try:
         data_dir.accept()
     except StartupError:
@@ -59,7 +60,7 @@ def test_the_log_goes_on_after_the_snapshot(last: int) -> None:
     close(before)
     between = start(fs)
     assert between.snapshot is not None
-    assert (between.snapshot.index, between.snapshot.term, between.entries) == (20, 2, [])
+    assert (between.snapshot.index, between.snapshot.term, list(between.entries)) == (20, 2, [])
     assert between.hard_state == HardState(2, 0, 20)
     write(between, *entries(21, 22, 3))
     close(between)
@@ -116,3 +117,24 @@ def test_a_disk_that_cannot_be_read_refuses_the_start_with_a_reason_and_leaves_n
         close(start(fs))
     assert len(reasons) >= 10
     assert all("/data" in reason for reason in reasons)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_later_records_replace_earlier_entries_in_any_segment(seed: int) -> None:
+    rng = Random(seed)
+    fs = SimFileSystem()
+    before = start(fs)
+    expected: list[tuple[int, int]] = []
+    for term in range(1, 60):
+        first = max(1, len(expected) + 1 - rng.choice((0, 0, 1, 3, 12)))
+        last = first + rng.randrange(8)
+        write(before, *entries(first, last, term))
+        expected[first - 1 :] = [(index, term) for index in range(first, last + 1)]
+    index, term = rng.choice(expected)
+    writer = before.snapshotter.create(index, term)
+    writer.write(b"state")
+    writer.commit()
+    write(before, (formats.SNAPSHOT_MARKER, formats.encode_marker(index, term)))
+    assert before.wal.segment_count > 3
+    close(before)
+    assert [(entry.index, entry.term) for entry in start(fs).entries] == expected[index:]

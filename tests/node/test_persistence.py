@@ -178,6 +178,7 @@ def test_applied_entries_leave_memory_but_those_that_lagging_members_may_need() 
 
 def test_lagging_members_may_need_much_but_not_all_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RAFT_KEPT_BYTES_MAX", 100_000)
+    monkeypatch.setattr(limits, "LOG_BOUND_BYTES_MIN", 1)
     shell = Shell(snapshot_catchup_entries=1000)
     shell.machine.conf_state = type(shell.machine.conf_state)((MEMBER,), (OTHER,))
     shell.engine.is_alone = False

@@ -41,11 +41,11 @@ class _SmallLog:
     exists = staticmethod(Wal.exists)
 
     @staticmethod
-    def create(fs: SimFileSystem, directory: str, metadata: bytes) -> Wal:
+    def create(fs: SimFileSystem, directory: str, metadata: bytes, options: WalOptions) -> Wal:
         return Wal.create(fs, directory, metadata, OPTIONS)
 
     @staticmethod
-    def open(fs: SimFileSystem, directory: str) -> Wal:
+    def open(fs: SimFileSystem, directory: str, options: WalOptions) -> Wal:
         return Wal.open(fs, directory, OPTIONS)
 
 

@@ -68,6 +68,7 @@ from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
 from kvserver.node.core.leadership import LeadershipTransfer, LeaderTracker, disk_is_stuck
+from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.member_changes import MemberChanges
 from kvserver.node.core.persistence import GroupCommit, LogWrite, Output, SnapshotOrder, SnapshotSchedule
 from kvserver.node.core.proposals import PendingProposals, ProposalForwarding
@@ -130,13 +131,14 @@ class Engine:
         self._own = self._proposals.own
         self._forwarding = ProposalForwarding(raft, self._proposals)
         self._applier = EntryApplier(machine, self._proposals)
-        self._snapshot_transfer = SnapshotTransfer(raft, machine, self.wake)
+        self._log_bounds = LogBounds.of(settings.quota_bytes, settings.memory_bytes)
+        self._snapshot_transfer = SnapshotTransfer(raft, machine, self.wake, self._log_bounds.catchup_bytes)
         self.leader = LeaderTracker(member_id, raft.term, settings.election_ticks)
         self._reads = LinearizableReads(raft, incarnation)
         self._leader_calls = LeaderCalls()
         self._leadership_transfer = LeadershipTransfer(raft)
         self._jobs = JobQueue()
-        self._snapshots = SnapshotSchedule(machine, settings.snapshot_count)
+        self._snapshots = SnapshotSchedule(machine, settings.snapshot_count, segment_bytes(settings.quota_bytes))
         self.background_tasks = BackgroundTasks(machine, member_id, settings, self.propose, self._propose_duty)
         self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_duty)
         self.admission = Admission(self.space, self._in_flight_bytes, settings.request_timeout_ticks)
@@ -158,7 +160,8 @@ class Engine:
         """The tick at which each member last asked something for a client."""
         self._campaign_at: int | None = None
         self._drop_at = 0
-        """The applied index from which on entries may leave memory."""
+        self._drop_at_bytes = 0
+        """The applied index, and the log's byte count, from which on entries may leave memory."""
         self._removed_ticks = 0
         self.knows_removed = False
         """Whether this member ends because it was removed from the cluster."""
@@ -761,20 +764,26 @@ class Engine:
             if self._reads.waiting:
                 self.wake()
         self._accepting = self.leader.is_self and not self._stopped and not self._lags
-        if applied >= self._drop_at:
+        if applied >= self._drop_at or self.raft.log.bytes_total >= self._drop_at_bytes:
             self._drop_entries(applied)
         if not self._stopped and self._snapshots.applied(applied):
             self.wake()
 
     def _drop_entries(self, applied: int) -> None:
         """Let applied entries leave memory, but for those that a lagging member may ask for."""
+        raft = self.raft
         needless = applied
         if not self.is_alone:
             needless -= self.settings.snapshot_catchup_entries
-            needless = max(needless, min(applied, self.raft.index_before(limits.RAFT_KEPT_BYTES_MAX)))
-        if needless - self.raft.first_index() >= limits.RAFT_LOG_SLACK_ENTRIES:
-            self.raft.compact(self._snapshot_transfer.needless(needless))
-        self._drop_at = self.raft.first_index() + limits.RAFT_LOG_SLACK_ENTRIES
+            needless = max(needless, min(applied, raft.index_before(self._log_bounds.kept_bytes)))
+        if (
+            raft.log.bytes_total >= self._drop_at_bytes
+            or needless - raft.first_index() >= limits.RAFT_LOG_SLACK_ENTRIES
+        ):
+            raft.compact(self._snapshot_transfer.needless(needless))
+            if applied >= raft.commit_index:  # else the rest of a backlog would stay until the next write
+                self._drop_at_bytes = raft.log.bytes_total + limits.RAFT_LOG_SLACK_BYTES
+        self._drop_at = raft.first_index() + limits.RAFT_LOG_SLACK_ENTRIES
 
     def _start_reads(self) -> None:
         if self.reads_are_local:

@@ -60,11 +60,13 @@ class SnapshotSchedule:
     Args:
         machine: holds the state.
         count: entries after which a snapshot is due.
+        log_bytes: bytes of entries after which a snapshot is due, however few entries that are.
     """
 
-    def __init__(self, machine: StateMachine, count: int) -> None:
+    def __init__(self, machine: StateMachine, count: int, log_bytes: int) -> None:
         self._machine = machine
         self._count = count
+        self._log_bytes = log_bytes
         self._index = machine.restored_index
         self._bytes = 0
         self._state_bytes = 0
@@ -72,7 +74,7 @@ class SnapshotSchedule:
         self._wanted = False
         self._waiters: list[Done] = []
         self._wishes: list[Done] = []
-        self.bytes_since = 0
+        self.bytes_since = machine.replayed_bytes
         """Bytes of entries written since the last snapshot began."""
         self.marker: tuple[int, int] | None = None
         """Index and term of a saved snapshot that does not count yet."""
@@ -89,14 +91,17 @@ class SnapshotSchedule:
 
     def applied(self, index: int) -> bool:
         """Note that the state includes the entries up to ``index``; return whether that makes a snapshot due."""
-        if (
-            index - self._index >= self._count
-            and not self._running
-            and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES
-        ):
+        if self._running:
+            return False
+        if index - self._index >= self._count and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES:
             self._wanted = True
-            return True
-        return False
+        elif self.bytes_since >= self._log_bytes:
+            # In proportion to the store, which may have shrunk since the last snapshot: that bounds both the log and
+            # the write amplification.
+            size = self._machine.store.size_bytes
+            if self.bytes_since >= max(min(self._bytes, size), size // limits.SNAPSHOT_STATE_SHARE):
+                self._wanted = True
+        return self._wanted
 
     def order(self) -> SnapshotOrder:
         """Begin the snapshot that is due."""
@@ -117,6 +122,7 @@ class SnapshotSchedule:
     def installed(self, index: int) -> None:
         """Note that the state came from another member, and is saved already."""
         self._index = max(self._index, index)
+        self.bytes_since = 0
 
     def marked(self) -> None:
         """Note that the marker is durable."""

@@ -29,12 +29,14 @@ class SnapshotTransfer:
         raft: says who needs a snapshot, and takes the received ones.
         machine: holds the state.
         wake: called when the core may have something new to say.
+        catchup_bytes: how much of the log may be kept for a member that is being sent a snapshot.
     """
 
-    def __init__(self, raft: RawNode, machine: StateMachine, wake: Callable[[], None]) -> None:
+    def __init__(self, raft: RawNode, machine: StateMachine, wake: Callable[[], None], catchup_bytes: int) -> None:
         self._raft = raft
         self._machine = machine
         self._wake = wake
+        self._catchup_bytes = catchup_bytes
         self._received: dict[int, Chunks] = {}
         self._installing = 0
         self._receivers: dict[int, int] = {}
@@ -82,7 +84,7 @@ class SnapshotTransfer:
             progress = self._raft.status().progress
             for receiver, sent in list(self._receivers.items()):
                 one = progress.get(receiver)
-                if one is None or one.match >= index or self._raft.bytes_after(sent) > limits.RAFT_CATCHUP_BYTES_MAX:
+                if one is None or one.match >= index or self._raft.bytes_after(sent) > self._catchup_bytes:
                     del self._receivers[receiver]
                 else:
                     needless = min(needless, max(sent, one.match))

@@ -270,6 +270,8 @@ class StateMachine:
         self.applied_term = 0
         self.restored_index = 0
         """Index of the last snapshot that the state was read from."""
+        self.replayed_bytes = 0
+        """Bytes of the entries that were replayed at the start."""
         self.now = 0.0
         self.puts = 0
         self.deletes = 0

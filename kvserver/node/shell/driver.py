@@ -197,9 +197,12 @@ class Driver:
         self._saving = False
         self._receiving: ReceivedSnapshot | None = None
         self._release_positions = segment_positions
-        self._snapshot_positions: list[Position] = []
+        # Where the log after the newest snapshot begins. Without it, a member that restarts after each snapshot would
+        # never release a segment.
+        restored = engine.machine.restored_index
+        self._snapshot_positions = [position for first, position in segment_positions if first <= restored][-1:]
         # Indexes of the newest snapshots that count: at first the one the member starts from, if there is one.
-        self._snapshots = deque([engine.machine.restored_index], limits.SNAPSHOTS_KEPT)
+        self._snapshots = deque([restored], limits.SNAPSHOTS_KEPT)
 
     # -- life -----------------------------------------------------------------------------------------------------
 

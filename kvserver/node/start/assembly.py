@@ -12,6 +12,7 @@ from kvserver import limits, memory_limit
 from kvserver.config import Config
 from kvserver.errors import KvError
 from kvserver.node.core.engine import Engine
+from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.settings import EngineSettings
@@ -20,8 +21,8 @@ from kvserver.node.start import founding
 from kvserver.node.start.data_dir import DataDir, has_log, open_data_dir
 from kvserver.node.start.force_new_cluster import force_new_cluster, forcing_once
 from kvserver.node.start.founding import ClusterView, Identity
-from kvserver.node.start.replay import replay
-from kvserver.raft import ConfChange, EntryType, InitialState, RawNode, Snapshot
+from kvserver.node.start.replay import replay_committed
+from kvserver.raft import ConfChange, EntryType, InitialState, RawNode
 from kvserver.raft import Config as RaftConfig
 from kvserver.runtime import Rng
 from kvserver.storage import FileSystem, Snapshotter
@@ -58,7 +59,13 @@ def assemble(
     Raises:
         StartupError: the configuration and the directory do not fit, or the directory cannot be used.
     """
-    data_dir = open_data_dir(fs, config.data_path, config.wal_path, partial(_found, config, view, identity))
+    data_dir = open_data_dir(
+        fs,
+        config.data_path,
+        config.wal_path,
+        partial(_found, config, view, identity),
+        segment_bytes(config.quota_bytes),
+    )
     try:
         with forcing_once(config, fs) as effective:
             return Assembly(_build_engine(effective, data_dir, rng), data_dir)
@@ -98,27 +105,25 @@ def _build_engine(
     if data_dir.snapshot is not None:
         machine.restore(data_dir.snapshot.chunks, str(config.data_path))
         log.info("restored the state at index %d", machine.applied_index)
-    founding.check_place(config, identity.member_id, _members_known(machine, data_dir))
+    bounds = LogBounds.of(config.quota_bytes, memory_bytes)
+    initial = replay_committed(
+        machine, data_dir.entries, data_dir.hard_state, config.snapshot_catchup_entries, bounds.kept_bytes
+    )
+    founding.check_place(config, identity.member_id, _members_known(machine, initial))
     data_dir.accept()
     if config.force_new_cluster:
-        force_new_cluster(data_dir, machine.conf_state)
-    committed = max(0, data_dir.hard_state.commit - machine.applied_index - config.snapshot_catchup_entries)
-    replay(machine, data_dir.entries[:committed])
+        initial = force_new_cluster(data_dir, initial)
     raft = RawNode(
         RaftConfig(
             id=identity.member_id,
             rng=rng,
             election_ticks=election_ticks,
             pre_vote=config.pre_vote,
+            inflight_bytes_max=bounds.inflight_bytes,
             logger=logging.getLogger("kvserver.raft.core"),
         ),
-        InitialState(
-            snapshot=Snapshot(machine.applied_index, machine.applied_term, machine.conf_state),
-            entries=data_dir.entries[committed:],
-            hard_state=data_dir.hard_state,
-        ),
+        initial,
     )
-    data_dir.entries = []
     if identity.founders and not raft.last_index() and not raft.term:
         # Also a member that was killed between creating its log and the first write to it.
         raft.bootstrap([(member.member_id, member.message().SerializeToString()) for member in identity.founders])
@@ -154,11 +159,11 @@ def _memory_bytes(config: Config) -> int:
     return limit.size_bytes
 
 
-def _members_known(machine: StateMachine, data_dir: DataDir) -> list[Member]:
+def _members_known(machine: StateMachine, initial: InitialState) -> list[Member]:
     """Return the members as they are after all changes in the log."""
     membership = Membership(machine.membership.members(), machine.membership.removed())
-    for entry in data_dir.entries:
-        if entry.type == EntryType.CONF_CHANGE:
+    for entry in initial.entries:
+        if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
             change = ConfChange.decode(entry.data)
             if change.changes:
                 with suppress(KvError):  # it has no effect when it is applied either

@@ -9,12 +9,15 @@ Layout, below the data directory (0700)::
     member/pair-*          empty, and in the log's directory too: the two belong together (``pairing``)
 
 Reading back: the newest snapshot whose marker is in the log and whose file verifies, then every record of the log in
-order. A later record of entries overwrites earlier ones from its first index on, as Raft does when leaders change.
+order. A later record of entries overwrites earlier ones from its first index on, as Raft does when leaders change. The
+log is read twice, so that it is never in memory as a whole: once to verify it and find out which entries count, and
+once more, from the snapshot on, to hand these out.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -29,7 +32,7 @@ from kvserver.node.core.membership import Member
 from kvserver.node.start.founding import Identity
 from kvserver.node.start.pairing import Pairing
 from kvserver.raft import Entry, HardState
-from kvserver.storage import FileSystem, Lock, Position, SnapshotInfo, Snapshotter, Wal
+from kvserver.storage import FileSystem, Lock, Position, Record, SnapshotInfo, Snapshotter, Wal, WalOptions
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +87,8 @@ class DataDir:
     snapshotter: Snapshotter
     identity: Identity
     hard_state: HardState
-    entries: list[Entry]
+    entries: Iterator[Entry]
+    """The entries after the snapshot, read on demand; to be consumed before the log is written."""
     snapshot: SnapshotRef | None
     segment_positions: list[tuple[int, Position]]
     pairing: Pairing
@@ -125,7 +129,13 @@ def has_log(fs: FileSystem, wal_path: Path) -> bool:
     return Wal.exists(fs, str(wal_path))
 
 
-def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callable[[Snapshotter], Identity]) -> DataDir:
+def open_data_dir(
+    fs: FileSystem,
+    data_path: Path,
+    wal_path: Path,
+    found: Callable[[Snapshotter], Identity],
+    segment_bytes: int = limits.WAL_SEGMENT_BYTES,
+) -> DataDir:
     """Open a member's directory, or create it. :meth:`DataDir.accept` follows before anything is written.
 
     Args:
@@ -134,6 +144,7 @@ def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callab
         wal_path: the directory of the log.
         found: works out who to create it for; called if there is none. It may save the snapshot to begin with, which
             counts as soon as there is a log.
+        segment_bytes: the size of new segments of the log.
 
     Raises:
         ConfigError: what ``found`` raises.
@@ -141,6 +152,7 @@ def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callab
     """
     member_path = data_path / "member"
     snap_path = member_path / "snap"
+    options = WalOptions(segment_bytes)
     try:
         for path in (data_path, member_path):
             fs.mkdir(str(path))
@@ -155,8 +167,8 @@ def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callab
         lock = _with_log(fs, lock, str(wal_path))
         if not has_log(fs, wal_path):
             pairing.begin()
-            _create_log(fs, str(wal_path), found(Snapshotter(fs, str(snap_path))))
-        return _read_back(fs, lock, str(wal_path), str(snap_path), pairing)
+            _create_log(fs, str(wal_path), found(Snapshotter(fs, str(snap_path))), options)
+        return _read_back(fs, lock, str(wal_path), str(snap_path), pairing, options)
     except OSError as error:
         lock.release()
         raise DataDirError(f"{data_path}: the member's files cannot be read or written: {error}") from error
@@ -165,8 +177,8 @@ def open_data_dir(fs: FileSystem, data_path: Path, wal_path: Path, found: Callab
         raise
 
 
-def _create_log(fs: FileSystem, wal_path: str, identity: Identity) -> None:
-    with closing(Wal.create(fs, wal_path, encode_identity(identity))) as wal:
+def _create_log(fs: FileSystem, wal_path: str, identity: Identity, options: WalOptions) -> None:
+    with closing(Wal.create(fs, wal_path, encode_identity(identity), options)) as wal:
         if identity.snapshot is not None:
             # The log's head says the same; these records are for 0.1.0, which does not look there.
             state = HardState(identity.snapshot[1], 0, identity.snapshot[0])
@@ -209,31 +221,34 @@ def _refuse_foreign(fs: FileSystem, snap_path: Path) -> None:
         )
 
 
-def _read_back(fs: FileSystem, lock: Lock, wal_path: str, snap_path: str, pairing: Pairing) -> DataDir:
-    wal = Wal.open(fs, wal_path)
+def _read_back(
+    fs: FileSystem, lock: Lock, wal_path: str, snap_path: str, pairing: Pairing, options: WalOptions
+) -> DataDir:
+    wal = Wal.open(fs, wal_path, options)
     try:
         identity = decode_identity(wal.metadata, wal_path)
         pairing.check(wal.metadata, identity.cluster_id)
         return _replay(lock, wal, Snapshotter(fs, snap_path), identity, pairing)
     except formats.RecordError as error:
         wal.close()
-        raise DataDirError(f"{wal_path}: {error}: it is foreign, or a newer version wrote it") from error
+        raise _foreign(wal_path, error) from error
     except BaseException:
         wal.close()
         raise
 
 
+def _foreign(wal_path: str, error: formats.RecordError) -> DataDirError:
+    return DataDirError(f"{wal_path}: {error}: it is foreign, or a newer version wrote it")
+
+
 def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, pairing: Pairing) -> DataDir:
     wal_path = wal.directory
     hard_state = HardState(0, 0, 0)
-    batches = _Batches(wal_path)
+    index = _EntryIndex(wal)
     markers = set() if identity.snapshot is None else {identity.snapshot}
-    positions: list[tuple[int, Position]] = []
     for record in wal.replay():
         if record.type == formats.ENTRIES:
-            first = batches.add(record.payload)
-            if not positions or positions[-1][1].segment != record.position.segment:
-                positions.append((first, record.position))
+            index.add(record)
         elif record.type == formats.HARD_STATE:
             hard_state = formats.decode_hard_state(record.payload)
         elif record.type == formats.SNAPSHOT_MARKER:
@@ -241,8 +256,7 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
         elif record.type == formats.SNAPSHOT_INSTALLED:
             installed = formats.decode_marker(record.payload)
             markers.add(installed)
-            batches.go_on_after(installed[0])
-            positions = [(installed[0] + 1, record.position)]
+            index.restart_after(installed[0], record.position)
         else:
             raise DataDirError(
                 f"{wal_path}: record of type {record.type} at {record.position} is unknown: a newer version wrote it"
@@ -253,16 +267,15 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
 
     newest = snapshotter.newest_valid(counts)
     snapshot = None if newest is None else SnapshotRef(newest.index, newest.term, snapshotter.open(newest))
-    begins = batches.first_index
+    begins = index.first_index
     if begins > (snapshot.index if snapshot else 0) + 1:
         reach = f"the newest usable snapshot ends at {snapshot.index}" if snapshot else "there is no usable snapshot"
         raise DataDirError(
             f"{wal_path}: the log begins at entry {begins}, but {reach}; restore a snapshot into a new directory"
         )
-    entries = batches.entries_after(snapshot.index if snapshot else 0)
-    last_term = entries[-1].term if entries else (snapshot.term if snapshot else 0)
-    last_index = entries[-1].index if entries else (snapshot.index if snapshot else 0)
-    floor = snapshot.index if snapshot else 0
+    last_index, last_term = floor, _ = (snapshot.index, snapshot.term) if snapshot else (0, 0)
+    if (last := index.last_entry()) is not None and last.index > floor:
+        last_index, last_term = last.index, last.term
     # A batch that was cut off at the tail may have held the hard state of its last entries, or the entries of its hard
     # state; nothing of it was acknowledged, so both are brought within what is there.
     hard_state = HardState(
@@ -270,58 +283,77 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
         hard_state.vote if hard_state.term >= last_term else 0,
         max(floor, min(hard_state.commit, last_index)),
     )
-    return DataDir(lock, wal, snapshotter, identity, hard_state, entries, snapshot, positions, pairing, markers)
+    entries = index.entries_after(floor)
+    return DataDir(lock, wal, snapshotter, identity, hard_state, entries, snapshot, index.positions, pairing, markers)
 
 
-class _Batches:
-    """The records of entries of a log, in order, decoded only as far as they are needed.
+class _EntryIndex:
+    """Which entries of a log count, and where they are. It holds no entries but those of the last record.
 
-    Most of a log lies before the snapshot that the member starts from.
+    Attributes:
+        first_index: the first index there is, or would be after a snapshot of another member; 0 if there can be none.
+        positions: the first entry's index and the position of each segment.
     """
 
-    def __init__(self, wal_path: str) -> None:
-        self._wal_path = wal_path
-        self._batches: list[tuple[int, int, bytes]] = []  # first index, last index that still counts, payload
-        self._floor = 0  # index of the last snapshot that came from another member
+    def __init__(self, wal: Wal) -> None:
+        self._wal = wal
+        self._last_index = 0
+        self._last_payload = b""
+        self._overwrites: list[tuple[Position, int]] = []
+        """The records that replace earlier entries, and from which index on; both ascending."""
+        self.first_index = 0
+        self.positions: list[tuple[int, Position]] = []
 
-    def go_on_after(self, index: int) -> None:
+    def restart_after(self, index: int, position: Position) -> None:
         """Forget all entries: a snapshot that another member sent took their place."""
-        self._batches.clear()
-        self._floor = index
+        self._last_index, self._last_payload, self._overwrites = index, b"", []
+        self.first_index = index + 1
+        self.positions = [(index + 1, position)]
 
-    def add(self, payload: bytes) -> int:
-        """Take the next record, which replaces earlier entries from its first index on; return that index.
+    def add(self, record: Record) -> None:
+        """Take the next record of entries, which replaces earlier ones from its first index on.
 
         Raises:
             DataDirError: entries between it and the ones before are missing.
         """
-        first, last = formats.entries_span(payload)
-        batches = self._batches
-        while batches and batches[-1][0] >= first:
-            batches.pop()
-        before = batches[-1][1] if batches else self._floor
-        if before and before + 1 < first:
+        first, last = formats.entries_span(record.payload)
+        if not self.first_index or first < self.first_index:
+            self.first_index = first
+        if first <= self._last_index:
+            self._overwrites = [*(each for each in self._overwrites if each[1] < first), (record.position, first)]
+        elif self._last_index and self._last_index + 1 < first:
             raise DataDirError(
-                f"{self._wal_path}: entry {first} follows entry {before}: entries between them are missing; "
-                "restore a snapshot into a new directory"
+                f"{self._wal.directory}: entry {first} follows entry {self._last_index}: entries between them are "
+                "missing; restore a snapshot into a new directory"
             )
-        if batches:
-            batches[-1] = (batches[-1][0], first - 1, batches[-1][2])
-        batches.append((first, last, payload))
-        return first
+        self._last_index, self._last_payload = last, record.payload
+        if not self.positions or self.positions[-1][1].segment != record.position.segment:
+            self.positions.append((first, record.position))
 
-    @property
-    def first_index(self) -> int:
-        """The first index there is, or would be after a snapshot of another member; 0 if there can be none."""
-        if self._batches:
-            return self._batches[0][0]
-        return self._floor + 1 if self._floor else 0
+    def last_entry(self) -> Entry | None:
+        """Return the last entry, if there is one."""
+        return formats.decode_entries(self._last_payload)[-1] if self._last_payload else None
 
-    def entries_after(self, index: int) -> list[Entry]:
-        """Decode the entries after ``index``."""
-        entries: list[Entry] = []
-        for first, last, payload in self._batches:
-            if last > index:
-                batch = formats.decode_entries(payload)
-                entries.extend(batch[max(0, index + 1 - first) : last + 1 - first])
-        return entries
+    def entries_after(self, index: int) -> Iterator[Entry]:
+        """Read the entries after ``index`` from the disk, one record at a time.
+
+        Raises:
+            DataDirError: a record is of another format.
+            StorageFailedError: the disk refused to read.
+        """
+        if self._last_index <= index:
+            return
+        start = max((at for first, at in self.positions if first <= index + 1), default=self.positions[0][1])
+        overwrites = deque(self._overwrites)
+        for record_type, payload, position in self._wal.replay(start):
+            if record_type != formats.ENTRIES:
+                continue
+            while overwrites and overwrites[0][0] <= position:
+                overwrites.popleft()
+            first, last = formats.entries_span(payload)
+            end = min(last + 1, overwrites[0][1]) if overwrites else last + 1
+            if end > max(first, index + 1):
+                try:
+                    yield from formats.decode_entries(payload)[max(0, index + 1 - first) : end - first]
+                except formats.RecordError as error:
+                    raise _foreign(self._wal.directory, error) from error

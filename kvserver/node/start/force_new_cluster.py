@@ -19,7 +19,7 @@ from kvserver.errors import DataDirError
 from kvserver.node.core import formats
 from kvserver.node.core.membership import promotion, removal
 from kvserver.node.start.data_dir import DataDir
-from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState
+from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, InitialState
 from kvserver.raft.confchange import apply_change
 from kvserver.storage import FileSystem
 
@@ -52,40 +52,43 @@ def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
     fs.fsync_dir(str(folder))
 
 
-def force_new_cluster(data_dir: DataDir, state: ConfState) -> None:
+def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     """Make the member the only one of its cluster, durably; do nothing if the member is alone already.
 
     Args:
-        data_dir: as it was read; gets the new entries and hard state.
-        state: the configuration before its entries.
+        data_dir: its directory, read to the end.
+        initial: what the Raft core would start with.
+
+    Returns:
+        What it starts with instead.
 
     Raises:
         DataDirError: the member has not received the cluster's data yet.
         StorageFailedError: the log cannot be written.
     """
     member_id = data_dir.identity.member_id
-    if data_dir.identity.founders and not (data_dir.entries or data_dir.snapshot or data_dir.hard_state.term):
-        return  # it has not begun, and founds its cluster as the flags say
-    for entry in data_dir.entries:
-        if entry.type == EntryType.CONF_CHANGE:
+    if data_dir.identity.founders and not initial.hard_state.term:
+        return initial  # it has not begun, and founds its cluster as the flags say
+    state = initial.snapshot.conf_state
+    for entry in initial.entries:
+        if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
             state = apply_change(state, ConfChange.decode(entry.data))
     changes = _changes_to_be_alone(member_id, state, data_dir.wal.directory)
     if not changes:
-        return
-    term = data_dir.hard_state.term + 1
-    last = data_dir.entries[-1].index if data_dir.entries else (data_dir.snapshot.index if data_dir.snapshot else 0)
+        return initial
+    term = initial.hard_state.term + 1
+    last = initial.snapshot.index + len(initial.entries)
     entries = [Entry(term, last + at, EntryType.CONF_CHANGE, change.encode()) for at, change in enumerate(changes, 1)]
     hard_state = HardState(term, member_id, entries[-1].index)
     written = [(formats.ENTRIES, payload) for payload in formats.encode_entries(entries)]
     data_dir.wal.write([*written, (formats.HARD_STATE, formats.encode_hard_state(hard_state))])
-    data_dir.entries.extend(entries)
-    data_dir.hard_state = hard_state
     log.warning(
         "forced a new cluster of member %x alone, with all entries up to %d; removed: %s",
         member_id,
         last,
         ", ".join(f"{other:x}" for other in sorted({*state.voters, *state.learners} - {member_id})) or "nobody",
     )
+    return initial._replace(hard_state=hard_state, entries=[*initial.entries, *entries])
 
 
 def _changes_to_be_alone(member_id: int, state: ConfState, directory: str) -> list[ConfChange]:

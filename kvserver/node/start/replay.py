@@ -1,13 +1,14 @@
 """The log of a member that starts, applied to its state before the member takes part.
 
-What the log says is committed needs no vote and no write, and nobody waits for its answers. The last entries are left
-to the member itself: it has to have them in memory, for others that lag.
+What the log says is committed needs no vote and no write, and nobody waits for its answers. Entries are streamed, and
+each compaction removes its history before the next entry is applied: a restart needs no more memory than running did.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 
@@ -16,7 +17,7 @@ from kvserver.mvcc.ranges import run
 from kvserver.mvcc.replay import replay_puts
 from kvserver.node.core import formats
 from kvserver.node.core.state_machine import LongEntry, StateMachine
-from kvserver.raft import ConfChangeError, Entry, EntryType
+from kvserver.raft import ConfChangeError, Entry, EntryType, HardState, InitialState, Snapshot
 from kvserver.raft.confchange import apply_change
 
 log = logging.getLogger(__name__)
@@ -32,38 +33,81 @@ def _is_put(entry: Entry) -> bool:
     return data[0] == _PUT or (data[0] == _FORWARDED and data[formats.FORWARDED_BYTES] == _PUT)
 
 
-def _request(entry: Entry) -> bytes:
-    data = entry.data
-    return data[1:] if data[0] == _PUT else data[formats.FORWARDED_BYTES + 1 :]
+def replay_committed(
+    machine: StateMachine, entries: Iterator[Entry], hard_state: HardState, kept_entries: int, kept_bytes: int
+) -> InitialState:
+    """Apply the committed entries, and return what the Raft core starts with.
+
+    Args:
+        machine: the state before the first entry.
+        entries: the log after that state; consumed to its end.
+        hard_state: says how far the log is committed.
+        kept_entries: at most this many applied entries stay in memory, for members that lag.
+        kept_bytes: and at most this much data.
+
+    Raises:
+        DataDirError: an entry cannot be read, or is of a kind that this version does not know.
+    """
+    kept: deque[Entry] = deque()
+    before = Entry(machine.applied_term, machine.applied_index, EntryType.NORMAL, b"")
+
+    def committed() -> Iterator[Entry]:
+        nonlocal before
+        size = 0
+        for entry in entries:
+            kept.append(entry)
+            if entry.index > hard_state.commit:
+                return
+            size += len(entry.data)
+            machine.replayed_bytes += len(entry.data)
+            state = machine.conf_state
+            count = kept_entries if len(state.voters) > 1 or state.learners else 0  # a single member keeps none
+            while len(kept) > count or size > kept_bytes:
+                before = kept.popleft()
+                size -= len(before.data)
+            yield entry
+
+    replay(machine, committed())
+    snapshot = Snapshot(before.index, before.term, machine.conf_state)
+    return InitialState(hard_state, snapshot, [*kept, *entries], machine.applied_index)
 
 
-def replay(machine: StateMachine, entries: Sequence[Entry]) -> None:
+def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     """Apply committed entries, which follow the ones applied before.
 
     Raises:
         DataDirError: one is of a kind that this version does not know.
     """
+    _finish_removals(machine)  # a snapshot may have been taken in the middle of one
     for are_puts, group in groupby(entries, _is_put):
         if are_puts and machine.takes_puts:
-            last = _replay_puts(machine, group)
+            _replay_puts(machine, group)
         else:
-            for last in group:
-                _apply(machine, last)
-        machine.applied_index = last.index
-        machine.applied_term = last.term
+            for entry in group:
+                _apply(machine, entry)
     machine.watchable.flush()
 
 
-def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> Entry:
-    puts = list(entries)
-    count = machine.puts + len(puts)
+def _finish_removals(machine: StateMachine) -> None:
+    while machine.jobs:
+        run(machine.jobs.pop().steps)
+
+
+def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
+    def requests() -> Iterator[bytes]:
+        for entry in entries:
+            data = entry.data
+            yield data[1:] if data[0] == _PUT else data[formats.FORWARDED_BYTES + 1 :]
+            machine.applied_index = entry.index
+            machine.applied_term = entry.term
+
+    uncounted = machine.applied_index - machine.puts
     replay_puts(
         machine.store,
-        map(_request, puts),
+        requests(),
         lambda request: machine.apply(Entry(0, 0, EntryType.NORMAL, formats.PUT + request), None),
     )
-    machine.puts = count
-    return puts[-1]
+    machine.puts = machine.applied_index - uncounted
 
 
 def _apply(machine: StateMachine, entry: Entry) -> None:
@@ -77,3 +121,6 @@ def _apply(machine: StateMachine, entry: Entry) -> None:
         except ConfChangeError as error:
             log.warning("a committed membership change has no effect: %s", error)
     machine.conf_changes.clear()
+    _finish_removals(machine)
+    machine.applied_index = entry.index
+    machine.applied_term = entry.term

@@ -1,0 +1,52 @@
+"""How many bytes the log may take, on disk and in memory. The bounds follow the quota and the memory budget.
+
+On disk a member keeps the log since the snapshot before the newest one: two snapshot intervals, rounded up to whole
+segments, and the preallocated next segment. In memory it keeps applied entries only for members that lag.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvserver import limits
+
+
+def segment_bytes(quota_bytes: int) -> int:
+    """Return the size of a WAL segment, which is also the least log growth that triggers a snapshot.
+
+    >>> [segment_bytes(mebibytes << 20) >> 20 for mebibytes in (4, 100, 2048)]
+    [1, 12, 64]
+    """
+    return min(max(quota_bytes // 8 >> 20 << 20, limits.LOG_BOUND_BYTES_MIN), limits.WAL_SEGMENT_BYTES)
+
+
+@dataclass(frozen=True, slots=True)
+class LogBounds:
+    """The bounds of the in-memory Raft log.
+
+    Attributes:
+        kept_bytes: applied entries that are kept for lagging members.
+        catchup_bytes: entries that are kept while a member receives a snapshot; this includes ``kept_bytes``.
+    """
+
+    kept_bytes: int
+    catchup_bytes: int
+
+    @property
+    def inflight_bytes(self) -> int:
+        """Appends that may be in flight to one follower: one that stalls leaves copies of them in a send buffer."""
+        return min(max(self.kept_bytes, limits.RAFT_MESSAGE_BYTES_MAX), limits.RAFT_INFLIGHT_BYTES_MAX)
+
+    @classmethod
+    def of(cls, quota_bytes: int, memory_bytes: int) -> LogBounds:
+        """Return the bounds for a quota and a memory budget (0 if unknown).
+
+        The log gets at most an eighth of the memory beyond the interpreter's own. Keeping more entries than the quota
+        is pointless: a snapshot is then the cheaper way to catch up.
+        """
+        kept = min(quota_bytes, limits.RAFT_KEPT_BYTES_MAX)
+        catchup = min(8 * quota_bytes, limits.RAFT_CATCHUP_BYTES_MAX)
+        if memory_bytes:
+            share = (memory_bytes - limits.MEMORY_BASE_BYTES) // 8
+            kept, catchup = min(kept, share // 2), min(catchup, share)
+        return cls(max(kept, limits.LOG_BOUND_BYTES_MIN), max(catchup, 2 * limits.LOG_BOUND_BYTES_MIN))
