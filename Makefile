@@ -26,8 +26,14 @@ venv: $(VENV)/.dev ## create .venv with everything a developer needs
 demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real processes
 	$(BIN)/python -m examples.demo
 
-test: $(VENV)/.dev ## run the test suite
-	$(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+OLD_ETCD_TESTS := $(patsubst %,tests/recipes/test_%.py,config election lock registry semaphore session topic work)
+
+test: test-old-etcd ## run the test suite
+	$(PYTEST)
+
+test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test
+	TESTS_ETCD=3.5.1 $(PYTEST) -k etcd $(OLD_ETCD_TESTS)
 
 MINIMUM := .venv-minimum
 
@@ -106,4 +112,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-minimum test-newest test-windows test-robustness test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-old-etcd test-minimum test-newest test-windows test-robustness test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
