@@ -7,31 +7,31 @@ the affair of the calls around these steps, see :mod:`recipes.client.in_time`.
 
 The client never repeats a write whose outcome is unknown. :func:`commit_once` does, for a txn that creates a key which
 nothing else creates: an attempt that finds the key knows that an earlier attempt arrived. From the first lost answer on
-no failure of a later attempt says that nothing happened.
+no failure of a later attempt says that nothing happened. Where others may delete the key, its absence proves nothing,
+and the caller passes ``verify``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar
 
 from recipes._base.arguments import in_seconds
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.keys import to_bytes
+from recipes.client.retry import Retry, is_outage
 from recipes.client.txn import Compare, CreateRevision, Get, Operation
 from recipes.client.unfinished import CUT_OFF
 from recipes.errors import (
     NO_SPACE_TEXT,
     ClientError,
-    DeadlineExceededError,
+    CompactedError,
     OutcomeUnknownError,
-    UnavailableError,
 )
 
 T = TypeVar("T")
@@ -78,6 +78,7 @@ async def commit_once(
     when: Sequence[Compare] = (),
     timeout: float | timedelta | None = None,
     id: str = "",
+    verify: Callable[[], Awaitable[int | None]] | None = None,
 ) -> int | None:
     """Run a txn that creates ``marker``; repeat it when its answer is lost.
 
@@ -88,6 +89,9 @@ async def commit_once(
         when: Conditions.
         timeout: Seconds to try; the client's default when None.
         id: What the caller can repeat the txn with, for the error.
+        verify: Required if ``marker`` may be deleted and ``when`` would still hold. Called after each lost response,
+            before the retry. Returns a revision if the txn has happened, None if it is safe to retry, and raises
+            ``CompactedError`` if that can no longer be determined.
 
     Returns:
         The revision at which it happened; None when the conditions did not hold, and then it never happens.
@@ -97,24 +101,26 @@ async def commit_once(
         ClientError: the servers refused, or could not be reached; it did not happen.
     """
     deadline = now() + (client._core.config.timeout_seconds if timeout is None else in_seconds(timeout))
-    backoff = Backoff()
+    retry: Retry | None = None
     doubt: ClientError | None = None
+    unverified = False
     while True:
         try:
+            if unverified and verify is not None and (revision := await verify()) is not None:
+                return revision
+            unverified = False
             result = await client.txn(
                 when=[CreateRevision(marker) == 0, *when],
                 then=then,
                 otherwise=[Get(marker, keys_only=True)],
-                timeout=_until(deadline),
+                timeout=seconds_until(deadline),
             )
-        except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
-            if isinstance(error, OutcomeUnknownError):
-                doubt = error
-            failed: ClientError = error
         except ClientError as error:
-            if error.message == NO_SPACE_TEXT:
+            if isinstance(error, OutcomeUnknownError):
+                doubt, unverified = error, True
+            elif error.message == NO_SPACE_TEXT:
                 try:
-                    done = await client.range(marker, keys_only=True, timeout=_until(deadline))
+                    done = await client.range(marker, keys_only=True, timeout=seconds_until(deadline))
                 except ClientError:
                     doubt = doubt or error
                 else:
@@ -122,25 +128,25 @@ async def commit_once(
                         return done.first.create_revision
             if doubt is None:
                 raise
-            raise _unknown(doubt, id) from error
-        else:
-            if result.succeeded:
-                return result.revision
-            earlier = result.range(0).first
-            return None if earlier is None else earlier.create_revision
-        if doubt is None:
-            raise failed
-        pause = backoff.next()
-        if now() + pause >= deadline:
-            raise _unknown(doubt, id) from failed
-        logger.info("%s: %s; asking again", marker, failed)
-        await asyncio.sleep(pause)
+            if is_outage(error):
+                retry = retry or Retry(logger, marker, seconds=deadline - now())
+                await retry.backoff(error)
+                if retry.remaining > 0:
+                    continue
+            raise _unknown(doubt, id, error) from error
+        if result.succeeded:
+            return result.revision
+        earlier = result.range(0).first
+        return None if earlier is None else earlier.create_revision
 
 
-def _until(deadline: float) -> float:
+def seconds_until(deadline: float) -> float:
+    """Return the timeout of a request that has to end by ``deadline``."""
     return max(0.05, deadline - now())
 
 
-def _unknown(doubt: ClientError, id: str) -> OutcomeUnknownError:
+def _unknown(doubt: ClientError, id: str, last: ClientError) -> OutcomeUnknownError:
     hint = f"; repeat the call with id={id!r}, which does nothing if it has happened" if id else ""
+    if isinstance(last, CompactedError):
+        hint = f"; {last.message}, so repeating the call with id={id!r} may store it a second time"
     return OutcomeUnknownError(doubt.code, doubt.message + hint, id=id)

@@ -6,7 +6,6 @@ keys, and the order in which items are handed out, are those of :mod:`recipes.qu
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -17,22 +16,18 @@ from recipes._base.models import Storable, to_value
 from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable
 from recipes.client.client import Client
-from recipes.client.clock import now
-from recipes.client.safe_writes import commit_once
-from recipes.client.txn import Compare, CreateRevision, Delete, Get, Operation, Put
+from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put
 from recipes.client.types import DeleteResult
-from recipes.errors import ClientError, CompactedError, NotHeldError, OutcomeUnknownError
+from recipes.errors import CompactedError, NotHeldError
 from recipes.queue.consumer import Consumer
 from recipes.queue.head import Head
-from recipes.queue.history import was_there
 from recipes.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
+from recipes.queue.producer import Enqueue
 from recipes.queue.search import Search
 from recipes.queue.slots import Slots
-from recipes.queue.store import Origin, QueueStore, Tries
+from recipes.queue.store import QueueStore, Tries
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
-
-logger = logging.getLogger(__name__)
 
 PRIORITY_MAX = 999
 """The last priority: three digits in the key."""
@@ -120,7 +115,7 @@ class Queue:
     ) -> str:
         """Put one item; return its id.
 
-        When the answer of the servers is lost the item is put again under the same id, and recognised.
+        A put whose response is lost is retried, and stores the item once even if it has been handled meanwhile.
 
         Args:
             value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.
@@ -161,51 +156,17 @@ class Queue:
         delay: float | timedelta,
         id: str | None,
         timeout: float | timedelta | None,
-        when: Sequence[Compare] = (),
+        result_key: Callable[[str], str] | None = None,
     ) -> list[str]:
-        """Put items, unless they were put before or ``when`` does not hold."""
+        """Put items, unless they were put before or have a result."""
         whole_number("priority", priority, least=0, most=PRIORITY_MAX)
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
         if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
             raise ValueError(f"give a list of 1 to {BATCH_ITEMS_MAX} items to put together")
-        timeout = in_seconds(timeout)
-        deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
-        earlier = None if id is None else Origin.of(plain_name("item", id))
-        if earlier is None:
-            revision = (await self._client.range(self._store.base, timeout=timeout)).revision
-            origin = Origin(priority, revision, await self._store.due_ms(delay) if delay else 0)
-        else:
-            origin = earlier
-        name = origin.new_id() if id is None else id
-        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
-        keys = [self._store.origin_key(origin, item_id) for item_id in ids]
-        puts = [Put(key, to_value(value)) for key, value in zip(keys, values, strict=True)]
-        marker = keys[0]
-        if earlier is not None:
-            if await self._was_put(marker, earlier, name, _until(deadline)):
-                return ids
-        elif id is not None:  # the item's place is not known from its id, but there is one record of its tries
-            marker = self._store.tries_key(ids[0])
-            puts.append(Put(marker, Tries().encode()))
-        await commit_once(self._client, marker, puts, when=when, timeout=_until(deadline), id=name)
-        return ids
-
-    async def _was_put(self, key: str, origin: Origin, id: str, timeout: float) -> bool:
-        """Return whether an earlier call, whose outcome was unknown, has put the item with this key."""
-        try:
-            found = await was_there(self._client, key, since=origin.revision, timeout=timeout)
-        except ClientError as error:
-            raise OutcomeUnknownError(
-                error.code, f"{error.message}; whether item {id} was put is still unknown", id=id
-            ) from error
-        if found is None:
-            logger.warning(
-                "queue %r: the history of item %s was compacted; if it was put and finished before, it is handed out "
-                "once more",
-                self.name,
-                id,
-            )
-        return bool(found)
+        if id is not None:
+            plain_name("item", id)
+        seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+        return await Enqueue(self._store, id, seconds, result_key).run(list(map(to_value, values)), priority, delay)
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Take back an item that waits, with or without a delay; return whether there was such an item.
@@ -431,7 +392,3 @@ class Queue:
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r})"
-
-
-def _until(deadline: float) -> float:
-    return max(0.05, deadline - now())

@@ -11,15 +11,15 @@ from __future__ import annotations
 import asyncio
 
 from recipes.client.client import Client
-from recipes.errors import CompactedError, DeadlineExceededError
+from recipes.errors import DeadlineExceededError
 from recipes.session import Session
 
 ASKING_TTL = 10
 """Seconds after which the key behind is gone if this process dies while asking."""
 
 
-async def was_there(client: Client, key: str, *, since: int, timeout: float) -> bool | None:
-    """Return whether a key was there at any moment after revision ``since``; None when history was compacted.
+async def was_there(client: Client, key: str, *, since: int, timeout: float) -> bool:
+    """Return whether a key was there at any moment after revision ``since``.
 
     Args:
         client: The client.
@@ -28,6 +28,7 @@ async def was_there(client: Client, key: str, *, since: int, timeout: float) -> 
         timeout: Seconds to try.
 
     Raises:
+        CompactedError: the history since then was compacted.
         DeadlineExceededError: the servers did not tell in time.
         ClientError: they refused, or could not be reached.
     """
@@ -42,7 +43,5 @@ async def was_there(client: Client, key: str, *, since: int, timeout: float) -> 
                         if event.key == key or event.revision >= last:
                             return event.key == key
                 raise AssertionError("a watch ends with an error or when it is closed")
-    except CompactedError:
-        return None
     except TimeoutError as error:
         raise DeadlineExceededError(f"the servers did not tell in {timeout:g} s whether {key!r} was there") from error

@@ -11,7 +11,8 @@ Keys, below ``queues/<name>/``:
 - ``dead/<priority>/<id>``: an item that was tried often enough;
 - ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes._parts.contender`);
 - ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes.queue.head`);
-- ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes.queue.claims`).
+- ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes.queue.claims`);
+- ``voided/puts``: the fence, written by a producer that lost the response to a put (:mod:`recipes.queue.producer`).
 
 An item stays in its place while it is worked on. So nothing has to move it back when a consumer dies, and nothing has
 to run in the background: consumers look for items that are due and free. Of those the smallest priority number goes
@@ -151,6 +152,7 @@ class QueueStore:
         base: What all keys of the queue begin with.
         kept: Writes what lasts as long as the queue keeps what is over.
         bookmark_key: Where consumers share how far items are claimed.
+        fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
     """
 
@@ -162,6 +164,7 @@ class QueueStore:
         self.base = f"queues/{name}/"
         self.kept = Expiry(client, keep)
         self.bookmark_key = f"{self.base}skip"
+        self.fence_key = f"{self.base}voided/puts"
         self.in_use = (f"{self.base}claims/", f"{self.base}waiting/")
 
     # keys

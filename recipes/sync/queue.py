@@ -81,7 +81,7 @@ class Queue(BlockingProxy):
     ) -> str:
         """Put one item; return its id.
 
-        When the answer of the servers is lost the item is put again under the same id, and recognised.
+        A put whose response is lost is retried, and stores the item once even if it has been handled meanwhile.
 
         Args:
             value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.

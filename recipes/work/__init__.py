@@ -34,7 +34,7 @@ from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
 from recipes.client.safe_writes import shielded
-from recipes.client.txn import CreateRevision, Delete, Operation, Put
+from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError, may_pass
 from recipes.group import MemberFormat, Membership
@@ -184,8 +184,7 @@ class Work:
             OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
         """
         queue = self.queue if worker is None else self._inbox(worker)
-        when = () if id is None else (CreateRevision(self._result_key(id)) == 0,)
-        (job_id,) = await queue._put([value], priority, 0, id, timeout, when)
+        (job_id,) = await queue._put([value], priority, 0, id, timeout, self._result_key)
         return job_id
 
     async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:

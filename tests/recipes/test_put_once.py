@@ -1,0 +1,95 @@
+"""The library's own retry never stores again what was stored and has been consumed since."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes import Client, OutcomeUnknownError, Queue, Work
+from recipes.testing import compact
+from tests.recipes.unreliable import Deliver, lose_response
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+async def take_all(queue: Queue) -> list[str]:
+    taken = []
+    while (item := await queue.pop()) is not None:
+        taken.append(item.text)
+    return taken
+
+
+@pytest.mark.parametrize("name", [None, "order-7"])
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("arrives", ["before the retry", "after the retry", "never"])
+async def test_items_are_put_once(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, name: str | None, count: int, arrives: str
+) -> None:
+    queue, taken = Queue(kv, "mail"), []
+
+    async def meanwhile(deliver: Deliver) -> None:
+        if arrives == "before the retry":
+            await deliver()
+            taken.extend(await take_all(queue))
+
+    lost = lose_response(monkeypatch, b"to ada", meanwhile)
+    await queue.put_many(["to ada"] * count, id=name)
+    taken += await take_all(queue)
+    if arrives == "after the retry":
+        await lost[0]()
+    assert taken + await take_all(queue) == ["to ada"] * count
+
+
+async def test_a_late_request_is_voided_by_a_repeat_with_its_id(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(kv, "mail")
+
+    async def meanwhile(deliver: Deliver) -> None:
+        for _ in range(2):
+            await kv.put("other", "")
+        await compact(kv)
+
+    lost = lose_response(monkeypatch, b"to ada", meanwhile)
+    with pytest.raises(OutcomeUnknownError) as caught:
+        await queue.put("to ada")
+    await queue.put("to ada", id=caught.value.id)
+    assert await take_all(queue) == ["to ada"]
+    await lost[0]()
+    assert await take_all(queue) == []
+
+
+async def test_a_put_that_another_producer_voided_is_repeated(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(kv, "mail")
+
+    async def fence_first(delay: float) -> int:
+        await kv.put(queue._store.fence_key, "")
+        return 1
+
+    monkeypatch.setattr(queue._store, "due_ms", fence_first)  # runs between the put's read and its write
+    await queue.put("to ada", delay=1)
+    assert (await queue.stats()).delayed == 1
+
+
+@pytest.mark.parametrize("outcome", ["popped", "dead letter", "result"])
+async def test_after_a_compaction_a_put_is_recognised_or_reported_but_not_repeated(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, outcome: str
+) -> None:
+    work = Work(kv, "mail")
+
+    async def meanwhile(deliver: Deliver) -> None:
+        await deliver()
+        if outcome == "popped":
+            await work.queue.pop()
+        else:
+            async with work.worker() as jobs:
+                job = await jobs.next(timeout=SECONDS)
+                await (job.ack() if outcome == "result" else job.reject("no"))
+        await compact(kv)
+
+    lose_response(monkeypatch, b"to ada", meanwhile)
+    if outcome == "popped":
+        with pytest.raises(OutcomeUnknownError, match="may store it a second time"):
+            await work.submit("to ada")
+    else:
+        await work.submit("to ada")
+    assert await take_all(work.queue) == []
