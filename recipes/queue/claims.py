@@ -9,7 +9,8 @@ One txn acknowledges finished jobs and claims the next ones::
             else if the second one is: ...
     with rivals: read which of the other candidates are still free
 
-An item that was tried before has its try counted by a second txn, before anybody gets the job.
+An item that was tried before has its try counted by a second txn, before anybody gets the job. A suspect
+(:mod:`recipes._parts.isolation`) may have to wait for its turn, and its try is counted only then.
 
 A txn whose answer was lost is not repeated, since it would claim other items, and it may arrive yet. The consumer
 writes the key ``voided/<lease>``, after which no txn of its earlier looks claims anything, and then reads what is its.
@@ -56,7 +57,7 @@ CONTESTED_JOBS_MAX = 8
 UNIQUE_BYTES = 6
 """Random bytes in a claim's value: an attempt recognises itself."""
 
-_FIRST_TRY = Tries(1)
+_FIRST_TRY = Tries(1, running=True)
 _FIRST_TRY_RECORD = _FIRST_TRY.encode().encode()
 
 
@@ -70,6 +71,7 @@ class Claimed:
         token: The create revision of the claim.
         tries: Its record.
         counted: Whether that includes this try.
+        is_suspect: Whether its previous consumer died.
     """
 
     place: ItemPosition
@@ -77,6 +79,7 @@ class Claimed:
     token: int
     tries: Tries
     counted: bool
+    is_suspect: bool = False
 
 
 class Along(Protocol):
@@ -98,6 +101,7 @@ class Claimer:
 
     Attributes:
         candidates: What it tries next.
+        isolates: Whether the caller counts the tries of suspects itself, with :meth:`start`.
     """
 
     def __init__(self, store: QueueStore, head: Head, owner: str) -> None:
@@ -107,6 +111,7 @@ class Claimer:
         self._owner = owner
         self._base = store.client.namespace + to_bytes(store.base)
         self.candidates = Candidates()
+        self.isolates = False
         self._jobs_allowed = JOBS_MAX
 
     @property
@@ -304,17 +309,30 @@ class Claimer:
                 if one.tries.count >= store.max_tries:
                     await self._give_up(session, one)
                     continue
-                one.tries, one.counted = replace(one.tries, count=one.tries.count + 1), True
-                counts.append(self._guarded(one, [Put(store.tries_key(one.place.id), one.tries.encode())]))
+                one.is_suspect = one.tries.running
+                one.tries, one.counted = replace(one.tries, count=one.tries.count + 1, running=True), True
+                if not (one.is_suspect and self.isolates):
+                    counts.append(self._counting(one))
             left.append(one)
         if counts:
             await self._persist(session, partial(self._client.txn, then=counts))
         return left
 
+    async def start(self, session: Session, suspect: Claimed) -> bool:
+        """Count the try of a suspect whose turn has come; return whether its claim still exists."""
+        txn = self._counting(suspect)
+        return bool(await self._persist(session, partial(self._client.txn, txn.when, txn.then)))
+
+    def _counting(self, claimed: Claimed) -> Txn:
+        return self._guarded(claimed, [Put(self._store.tries_key(claimed.place.id), claimed.tries.encode())])
+
     async def _give_up(self, session: Session, claimed: Claimed) -> None:
         """Make a dead letter of an item whose consumers all vanished."""
         store, place = self._store, claimed.place
-        tries = replace(claimed.tries, error=claimed.tries.error or "its consumers died or lost their sessions")
+        error, died = claimed.tries.error, "its consumers died or lost their sessions"
+        if error and claimed.tries.running:
+            error = f"{died}; before that: {error}"
+        tries = Tries(claimed.tries.count, error or died)
 
         async def commit(letter: Sequence[Put], timeout: float) -> None:
             txn = self._guarded(claimed, [Delete(place.key), Delete(store.claim_key(place.id)), *letter])

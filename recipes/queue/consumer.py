@@ -154,7 +154,9 @@ class Consumer(Openable):
         place, tries = claimed.place, claimed.tries
         claim = Claim(self._client, self._store.claim_key(place.id), claimed.token)
         item = QueueItem(place.id, claimed.value, place.priority, tries.count, tries.error)
-        return self._kind(self._queue, claim, session, place, item)
+        job = self._kind(self._queue, claim, session, place, item)
+        job._is_suspect = claimed.is_suspect
+        return job
 
     async def _take(self, session: Session, outlook: Outlook | None = None, *, insist: bool) -> Job | None:
         """Claim the next item; return None if there is none.

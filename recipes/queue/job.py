@@ -148,6 +148,7 @@ class Job(Held):
         self._store = queue._store
         self._place = place
         self._settled = ""
+        self._is_suspect = False  # recipes._parts.isolation
         self._body: Body | None = None
         self._hand_in: Callable[[Job], bool] | None = None  # takes over the acknowledgement: recipes.queue.slots
         self._doubt: OutcomeUnknownError | None = None
@@ -265,7 +266,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
-        record = Tries(self.tries - 1, self.item.error).encode()
+        record = Tries(self.tries - 1, self.item.error, running=self._is_suspect).encode()
         await self._settle("given back", [Put(self._store.tries_key(self.id), record)])
 
     async def _settle(self, how: str, then: Sequence[Operation], *, delay: float = 0, kept: Sequence[Put] = ()) -> int:

@@ -6,6 +6,8 @@ busier it is, the fewer requests a job takes.
 
 An acknowledgement that no round takes soon, or whose round fails, is sent by itself as ``Job.ack`` does. A queue that
 has nothing, or too many rivals, is left alone until the worker's turn in the line of its consumers has come.
+
+A job whose previous worker died runs alone in the process (:mod:`recipes._parts.isolation`).
 """
 
 from __future__ import annotations
@@ -17,11 +19,13 @@ from typing import Any
 
 from kvserver.errors import Code
 from recipes._parts.handling import drain_jobs, handle_one
+from recipes._parts.isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes.client.clock import now
 from recipes.client.in_time import opening
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Txn
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, may_have_written
+from recipes.queue.claims import Claimed
 from recipes.queue.consumer import Consumer, Setbacks, give_back
 from recipes.queue.head import Outlook
 from recipes.queue.job import Job
@@ -48,6 +52,7 @@ class _Source:
     def __init__(self, consumer: Consumer) -> None:
         self.consumer = consumer
         self.claimer = consumer._new_claimer()
+        self.claimer.isolates = True
         self.awake = True
         self.in_line = False
         self.news: Outlook | None = None
@@ -83,6 +88,8 @@ class Slots:
         self._finished: list[Job] = []
         self._carried: list[Job] = []
         self.txns: list[Txn] = []
+        self._suspects: set[Job] = set()  # those of the running jobs that wait for their turn
+        self._claiming = False
         self._waiters: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
@@ -97,15 +104,16 @@ class Slots:
         Raises:
             ClientError: the servers refused for good.
         """
-        try:
-            await opening(self._client, self._rounds())
-        finally:
-            self._stopped = True
-            if self._timer is not None:
-                self._timer.cancel()
-            self.failed(OutcomeUnknownError(Code.CANCELLED, "the worker was stopped before the answer came"))
-            self._send_alone(self._finished)
-            await drain_jobs(self._running, drain)
+        with worker_loop(self._is_busy):
+            try:
+                await opening(self._client, self._rounds())
+            finally:
+                self._stopped = True
+                if self._timer is not None:
+                    self._timer.cancel()
+                self.failed(OutcomeUnknownError(Code.CANCELLED, "the worker was stopped before the answer came"))
+                self._send_alone(self._finished)
+                await drain_jobs(self._running, drain)
 
     # rounds
 
@@ -114,40 +122,55 @@ class Slots:
         try:
             while True:
                 self._changed.clear()
+                self._claiming = True
+                may_claim = not is_isolating()
+                self._claiming = may_claim
                 try:
-                    busy = await self._round()
+                    busy = await self._round(may_claim)
                 except (SessionLostError, ClientError) as error:
+                    self._claiming = False
                     self._send_alone(self._carried)
                     await setbacks.wait_out(error)
                     continue
+                self._claiming = False
                 if busy:
                     setbacks.reset()
                 else:
-                    await self._changed.wait()
+                    await (self._changed.wait() if may_claim else asyncio.sleep(POLL_SECONDS))
         finally:
+            self._claiming = False
             for waiter in self._waiters:
                 waiter.cancel()
             if self._waiters:
                 await asyncio.wait(self._waiters)
 
-    async def _round(self) -> bool:
+    def _is_busy(self) -> bool:
+        """Return whether a crash of the process would cost a job of this loop an attempt."""
+        if self._claiming or self._finished or self._carried:
+            return True
+        return any(job not in self._suspects and not job.lost.is_set() for job in self._running.copy().values())
+
+    async def _round(self, may_claim: bool) -> bool:
         """Acknowledge and claim once; return whether there was anything to do."""
         if self._error is not None:
             error, self._error = self._error, None
             raise error
-        for source in self._sources:
+        for source in self._sources if may_claim else ():
             if not source.awake or len(self._running) >= self._concurrency:
                 continue
             session = await source.consumer._live_session()
             if await self._has_candidates(source):
-                taken: list[Job] = []
+                taken: dict[Job, Claimed] = {}
                 try:
                     await shielded(self._claim(source, session, taken))
                 except BaseException:
-                    await shielded(give_back(taken))
+                    await shielded(give_back([*taken]))
                     raise
-                for job in taken:
-                    self._start(job, self._handle(job))
+                for job, claimed in taken.items():
+                    if claimed.is_suspect:
+                        self._start_alone(job, source, claimed)
+                    else:
+                        self._start(job, self._handle(job))
                 if source.claimer.candidates.crowded:
                     self._rest(source, session, QUICK_SECONDS if self._jobs_are_quick else 0)
                 return True
@@ -171,7 +194,7 @@ class Slots:
     def _wanted(self, source: _Source) -> int:
         return max(1, min(source.claimer.jobs_max, self._concurrency - len(self._running)))
 
-    async def _claim(self, source: _Source, session: Session, taken: list[Job]) -> None:
+    async def _claim(self, source: _Source, session: Session, taken: dict[Job, Claimed]) -> None:
         claimer, before = source.claimer, self._sources[: self._sources.index(source)]
         await self._load(claimer.jobs_max)
         wanted = min(claimer.jobs_max, self._concurrency - len(self._running) - len(self._finished))
@@ -184,7 +207,7 @@ class Slots:
                 other.awake = True
                 other.claimer.candidates.doubt()
         else:
-            taken += [source.consumer._job(one, session) for one in claimed]
+            taken.update((source.consumer._job(one, session), one) for one in claimed)
 
     # waiting
 
@@ -217,10 +240,11 @@ class Slots:
 
     # jobs
 
-    def _start(self, job: Job, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, job: Job, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work, name="recipes-job")
         self._running[task] = job
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         job = self._running.pop(task, None)
@@ -229,6 +253,25 @@ class Slots:
                 for source in self._sources:
                     source.claimer.candidates.doubt()
             self._changed.set()
+
+    def _start_alone(self, job: Job, source: _Source, claimed: Claimed) -> None:
+        suspect = Suspect(is_last=job.tries >= job._store.max_tries)
+        self._suspects.add(job)
+        job.lost.add_callback(suspect.close)
+        self._start(job, self._handle_alone(job, suspect, source, claimed)).add_done_callback(lambda _: suspect.close())
+
+    async def _handle_alone(self, job: Job, suspect: Suspect, source: _Source, claimed: Claimed) -> None:
+        try:
+            while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
+            self._suspects.remove(job)
+            if not suspect.is_started:
+                await give_back([job])
+            elif await source.claimer.start(job.session, claimed):
+                logger.info("%r runs alone: the worker of its previous attempt died", job)
+                await self._handle(job)
+        except (SessionLostError, ClientError) as error:
+            self._error = error
 
     async def _handle(self, job: Job) -> None:
         if self._prepare is not None:

@@ -7,7 +7,7 @@ Keys, below ``queues/<name>/``:
 - ``delayed/<due>/<priority>/<id>``: an item that is not to be handed out before ``due``, in ms since 1970 by the
   servers' time;
 - ``claims/<id>``: who is working on the item, leased: when the consumer dies, the item is free again;
-- ``tries/<id>``: how often the item was handed out, and what went wrong last, as JSON;
+- ``tries/<id>``: how often the item was handed out, what went wrong last, and whether that attempt is unsettled;
 - ``dead/<priority>/<id>``: an item that was tried often enough;
 - ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes._parts.contender`);
 - ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes.queue.head`);
@@ -115,15 +115,18 @@ class Tries:
         count: How often.
         error: What went wrong last.
         mod_revision: That of the record, 0 when there is none.
+        running: Whether the last attempt was never settled. Without a claim this means that its consumer died.
     """
 
     count: int = 0
     error: str = ""
     mod_revision: int = 0
+    running: bool = False
 
     def encode(self) -> str:
         """Return the record."""
-        return json.dumps({"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]})
+        record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
+        return json.dumps({**record, "running": True} if self.running else record)
 
     @classmethod
     def decode(cls, item: KeyValue | None) -> Tries:
@@ -132,7 +135,7 @@ class Tries:
             return cls()
         try:
             record = json.loads(item.value)
-            return cls(int(record["tries"]), str(record["error"]), item.mod_revision)
+            return cls(int(record["tries"]), str(record["error"]), item.mod_revision, "running" in record)
         except (ValueError, KeyError, TypeError) as error:
             logger.warning("%s is not readable, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
