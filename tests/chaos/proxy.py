@@ -1,0 +1,108 @@
+"""A TCP proxy between workers and members that drops responses and delivers requests late."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Self
+
+CHUNK_BYTES = 65_536
+DROPPED, LATE = "dropped response", "late request"
+
+LINGER_SECONDS = 1.0
+"""The connection stays open this long after a late request, because etcd cancels the requests of a closed one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """What happens to the next request that contains ``pattern``.
+
+    :data:`DROPPED` delivers the request, discards all responses, and breaks the connection after ``seconds``.
+    :data:`LATE` breaks the connection first and delivers the request after ``seconds``, so usually after its retry.
+    """
+
+    kind: str
+    pattern: bytes
+    seconds: float
+
+
+class Proxy:
+    """One port for each member, as an async context manager.
+
+    Attributes:
+        endpoints: Where workers connect.
+        armed: The faults that wait for a matching request, by pattern.
+        injected: How many faults of each kind hit a request.
+        in_progress: How many faults are not over yet.
+    """
+
+    def __init__(self, targets: list[str]) -> None:
+        self._targets = targets
+        self._servers: list[asyncio.Server] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.endpoints = ""
+        self.armed: dict[bytes, Fault] = {}
+        self.injected: Counter[str] = Counter()
+        self.in_progress = 0
+
+    async def __aenter__(self) -> Self:
+        for target in self._targets:
+            self._servers.append(await asyncio.start_server(partial(self._accept, target), "127.0.0.1", 0))
+        self.endpoints = ",".join(f"127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in self._servers)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for server in self._servers:
+            server.close()
+        await asyncio.sleep(0)  # a task that has not started would not close its socket
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _accept(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(self._serve(target, reader, writer))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _serve(self, target: str, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        host, _, port = target.rpartition(":")
+        try:
+            with suppress(OSError):  # a worker or a member was killed
+                responses, server = await asyncio.open_connection(host, int(port))
+                responding = asyncio.create_task(_forward(responses, client))
+                try:
+                    while data := await requests.read(CHUNK_BYTES):
+                        if (pattern := next((one for one in self.armed if one in data), None)) is not None:
+                            responding.cancel()
+                            await self._inject(self.armed.pop(pattern), data, client, server)
+                            return
+                        server.write(data)
+                finally:
+                    responding.cancel()
+                    server.close()
+        finally:
+            client.transport.abort()
+
+    async def _inject(
+        self, fault: Fault, request: bytes, client: asyncio.StreamWriter, server: asyncio.StreamWriter
+    ) -> None:
+        self.injected[fault.kind] += 1
+        self.in_progress += 1
+        try:
+            if fault.kind == LATE:
+                client.transport.abort()
+                await asyncio.sleep(fault.seconds)
+            server.write(request)
+            await asyncio.sleep(LINGER_SECONDS if fault.kind == LATE else fault.seconds)
+        finally:
+            self.in_progress -= 1
+
+
+async def _forward(responses: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await responses.read(CHUNK_BYTES):
+            client.write(data)
+    client.close()

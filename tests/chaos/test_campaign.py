@@ -1,0 +1,17 @@
+"""One round of the chaos campaign; ``make test-chaos`` is the long form."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.campaign import Campaign
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_locks_queues_elections_and_cron_keep_their_guarantees_under_faults(tmp_path: Path) -> None:
+    history = Campaign(tmp_path, seed=1).run(seconds=0)
+    assert not history.violations(), "\n".join([*history.violations()[:20], str(history), f"logs in {tmp_path}"])
