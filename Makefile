@@ -52,6 +52,17 @@ JOBS ?= 2
 test-robustness: $(VENV)/.dev ## etcd's robustness checkers judge the node; needs Go: make test-robustness RUNS=300 JOBS=4
 	$(BIN)/python -m tests.foreign.robustness --runs $(RUNS) --jobs $(JOBS)
 
+DURATION ?= 1800
+SERVER ?= kvserver
+
+test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults: make test-chaos DURATION=300 SEED=7 SERVER=etcd
+	$(BIN)/python -m tests.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
+
+BUDGET_MIB ?= 32
+
+test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
+	$(BIN)/python -m tests.storage_soak --budget-mib $(BUDGET_MIB)
+
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
 	$(BIN)/python -m tests.foreign.build kubernetes
@@ -112,4 +123,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-old-etcd test-minimum test-newest test-windows test-robustness test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-old-etcd test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces

@@ -25,7 +25,7 @@ pytest_plugins = ["tests.support.crashes", "tests.support.reruns"]
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
 
-LONGEST = ("tests/sim/", "tests/soak/")
+LONGEST = ("tests/sim/", "tests/soak/", "tests/storage_soak/", "tests/chaos/")
 """These begin first, or the other workers would wait for them at the end."""
 
 
