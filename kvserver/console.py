@@ -24,6 +24,7 @@ from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import StartupError
 from kvserver.flags import address_of
+from kvserver.inputs import bounded_path, read_file
 from kvserver.processes import child_options, stop_process
 from kvserver.security.credentials import Credentials
 from kvserver.security.tls_machine import TlsMachine
@@ -114,12 +115,13 @@ def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
     tls = config.client_tls
     shown = (config.client_cert_file or tls.cert_file, config.client_key_file or tls.key_file)
     files = dict.fromkeys((tls.cert_file, tls.trusted_ca_file, config.peer_tls.trusted_ca_file))
-    authorities = b"\n".join(Path(name).read_bytes() for name in files if name)
+    authorities = b"\n".join(read_file(name) for name in files if name)
     local = [f"https://{host}:{address_of(url).port}" for url in secure for host in ("localhost", "127.0.0.1")]
     context = ssl.create_default_context(cadata=authorities.decode("ascii", "replace"))
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
-        context.load_cert_chain(*shown, password="")  # without one OpenSSL asks on the terminal
+        with bounded_path(shown[0]) as cert, bounded_path(shown[1]) as key:
+            context.load_cert_chain(cert, key, password="")  # without one OpenSSL asks on the terminal
     except OSError as error:
         raise StartupError(
             f"the console cannot show {shown[0]}: it and {shown[1]} have to be a certificate and its key, and the key "

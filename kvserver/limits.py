@@ -9,6 +9,15 @@ from __future__ import annotations
 REQUEST_BYTES_MAX = 1_572_864
 """Largest client request, 1.5 MiB: etcd's default for ``--max-request-bytes``; a Raft entry has to fit one append."""
 
+INPUT_FILE_BYTES_MAX = 16 * 1024 * 1024
+"""A settings file, template, crontab, certificate or key that a command reads: far more than any real one."""
+
+INPUT_LARGE_FILE_BYTES_MAX = 128 * 1024 * 1024
+"""A revocation list, or a file that ``kvctl template`` replaces: programs write these, and they can be long."""
+
+INPUT_LINE_BYTES_MAX = 64 * 1024
+"""A password or an answer on standard input."""
+
 TXN_OPERATIONS_MAX = 128
 """Operations in one list of a txn: etcd's default for ``--max-txn-ops``."""
 

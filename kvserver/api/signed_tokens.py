@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from kvserver.auth.store import Identity
 from kvserver.errors import Code, KvError, StartupError
 from kvserver.flags import parse_duration
+from kvserver.inputs import read_file
 
 METHODS = {
     **{f"{family}{bits}": kind for family, kind in (("RS", "rsa"), ("PS", "rsa")) for bits in (256, 384, 512)},
@@ -121,7 +121,7 @@ def _read(options: Mapping[str, str], name: str) -> bytes:
     if not path:
         return b""
     try:
-        return Path(path).read_bytes()
+        return read_file(path)
     except OSError as error:
         raise _refusal(f"{name}={path}: {error.strerror}") from error
 

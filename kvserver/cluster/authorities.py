@@ -14,6 +14,7 @@ from pathlib import Path
 from cryptography import x509
 
 from kvserver.errors import StartupError
+from kvserver.inputs import read_file
 from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, ISSUED, member_hosts
 from kvserver.security.issuing import Authority
 from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
@@ -107,4 +108,8 @@ def only(files: Mapping[str, str], names: Iterable[str]) -> PemFiles:
 
 def read_files(folder: Path, names: Iterable[str]) -> PemFiles:
     """Return those of some files that are in a folder."""
-    return {name: (folder / name).read_text("utf-8-sig", "replace") for name in names if (folder / name).exists()}
+    return {
+        name: read_file(folder / name).decode("utf-8-sig", "replace").replace("\r\n", "\n")
+        for name in names
+        if (folder / name).exists()
+    }

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from pathlib import Path
 
 from cryptography import x509
 
@@ -35,6 +34,7 @@ from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import Verifier
 from kvserver.config import Config
 from kvserver.errors import Code, KvError
+from kvserver.inputs import read_file
 from kvserver.node.core.engine import Engine
 from kvserver.security.cert_directory import ISSUED
 from kvserver.security.issuing import is_certificate_of
@@ -242,4 +242,4 @@ class Registrar:
 def _is_among(certificate: str, path: str) -> bool:
     """Return whether a file of authorities has this one."""
     wanted = x509.load_pem_x509_certificate(certificate.encode())
-    return bool(path) and wanted in x509.load_pem_x509_certificates(Path(path).read_bytes())
+    return bool(path) and wanted in x509.load_pem_x509_certificates(read_file(path))

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from kvserver import limits
 from kvserver.errors import ConfigError
+from kvserver.inputs import read_file
 from kvserver.textfile import decode_text
 
 FOUNDING = "new"
@@ -82,7 +83,7 @@ class JoinToken:
             ConfigError: there is none; never quotes the file.
         """
         try:
-            text = decode_text(Path(path).read_bytes()).strip()
+            text = decode_text(read_file(path)).strip()
         except (OSError, ValueError) as error:
             reason = (error.strerror or str(error)).lower() if isinstance(error, OSError) else error
             raise ConfigError(f"--token-file={path}: {reason}") from None

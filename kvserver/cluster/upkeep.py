@@ -35,6 +35,8 @@ from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
 from kvserver.errors import ConfigError, KvError, StartupError
+from kvserver.inputs import read_file
+from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.node.core.engine import Engine
 from kvserver.security.cert_directory import member_hosts
 from kvserver.security.issuing import needs_renewal
@@ -204,8 +206,8 @@ class Upkeep:
             f"this member's own revocation lists lack what the cluster has revoked: give it {self.home.path}/*.crl"
         )
         try:
-            with open(path, "rb") as file:
-                return "" if revoked_serials(wanted.encode()) <= revoked_serials(file.read()) else trouble
+            own = revoked_serials(read_file(path, INPUT_LARGE_FILE_BYTES_MAX))
+            return "" if revoked_serials(wanted.encode()) <= own else trouble
         except FileNotFoundError:
             return trouble
 

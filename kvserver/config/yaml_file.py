@@ -9,13 +9,13 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
-from pathlib import Path
 
 import yaml
 
 from kvserver.config.options import FLAGS
 from kvserver.errors import ConfigError
 from kvserver.flags import IGNORED, parse_bool, parse_duration, parse_unsigned
+from kvserver.inputs import read_file
 from kvserver.textfile import decode_text, typographic_hint
 
 _SECTIONS = {"client-transport-security": "", "peer-transport-security": "peer-"}
@@ -72,7 +72,7 @@ def settings(path: str) -> Iterator[tuple[str, str, object]]:
         ConfigError: the file cannot be read, or is no mapping in YAML.
     """
     try:
-        text = decode_text(Path(path).read_bytes())
+        text = decode_text(read_file(path))
     except OSError as error:
         raise ConfigError(f"--config-file: open {path}: {(error.strerror or str(error)).lower()}") from error
     except ValueError as error:

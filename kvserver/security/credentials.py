@@ -23,6 +23,8 @@ from pathlib import Path
 from socket import socket
 
 from kvserver.errors import StartupError
+from kvserver.inputs import bounded_path, read_file
+from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.security import names
 from kvserver.security.revocation import find_revoked, revoked_serials
 from kvserver.security.secure_socket import SecureSocket
@@ -248,7 +250,8 @@ class Credentials:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH if context.check_hostname else ssl.Purpose.CLIENT_AUTH)
             return
         try:
-            context.load_verify_locations(path)
+            with bounded_path(path) as checked:
+                context.load_verify_locations(checked)
         except ssl.SSLError as error:
             raise self._error("trusted-ca-file", path, f"no certificates in PEM form ({error.reason})") from error
         except OSError as error:
@@ -290,14 +293,13 @@ class Credentials:
             return self._revoked  # what was revoked stays so, also if the file is lost
         flag = "crl-file" if self.settings.flags else "client-crl-file"
         try:
-            return revoked_serials(self._read(flag, path))
+            return revoked_serials(self._read(flag, path, INPUT_LARGE_FILE_BYTES_MAX))
         except ValueError as error:
             raise self._error(flag, path, f"no revocation list in PEM or DER form ({error})") from error
 
-    def _read(self, flag: str, path: str) -> bytes:
+    def _read(self, flag: str, path: str, bytes_max: int = INPUT_FILE_BYTES_MAX) -> bytes:
         try:
-            with open(path, "rb") as file:
-                return file.read()
+            return read_file(path, bytes_max)
         except OSError as error:
             raise self._error(flag, path, (error.strerror or str(error)).lower()) from error
 

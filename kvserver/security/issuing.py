@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver.errors import StartupError
+from kvserver.inputs import read_file
 
 CLOCK_LEEWAY = timedelta(hours=1)
 """Certificates begin to count so much before now: the clocks of the machines differ."""
@@ -67,7 +68,7 @@ class Authority:
             StartupError: they cannot be read; names the file.
         """
         try:
-            return cls.from_pem(certificate.read_bytes(), key.read_bytes(), (str(certificate), str(key)))
+            return cls.from_pem(read_file(certificate), read_file(key), (str(certificate), str(key)))
         except OSError as error:
             raise StartupError(f"{error.filename}: {(error.strerror or str(error)).lower()}") from error
 

@@ -13,8 +13,9 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
+from kvserver.inputs import InputTooLargeError
 from recipes.ctl.core.commands import Command, UnknownCommandError
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError
+from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.invocation import Invocation, system_environ, system_streams
 from recipes.ctl.tree import build
@@ -106,7 +107,10 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
         command, words = command.parent, [command.name]
     invocation = Invocation(command, flags, words, arguments, streams, environ)
     try:
-        _load(command.run)(invocation)
+        try:
+            _load(command.run)(invocation)
+        except InputTooLargeError as error:
+            raise bad_args(str(error)) from None
     except CommandError as error:
         stdout.flush()
         if error.text is not None:

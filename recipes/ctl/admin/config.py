@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
+from kvserver.inputs import InputTooLargeError, read_file, read_stream
 from kvserver.textfile import decode_text
 from recipes.client.client import Client
 from recipes.client.types import Json
@@ -13,7 +14,7 @@ from recipes.config.document import DocumentFormat, format_of
 from recipes.config.records import ConfigVersion
 from recipes.config.reports import ConfigRefusal
 from recipes.config.schema import schema_key
-from recipes.config.store import ConfigStore
+from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
@@ -244,11 +245,11 @@ def _version(word: str) -> int:
 def _document(invocation: Invocation) -> str:
     _arguments(invocation, 1, 2, "a key and a file, or the document from stdin")
     source = invocation.words[1] if len(invocation.words) > 1 else "-"
+    bytes_max = 4 * (DOCUMENT_BYTES_MAX + 1)  # as UTF-32, with a byte order mark
     try:
-        if source == "-":
-            return decode_text(invocation.stdin.read())
-        with open(source, "rb") as file:
-            return decode_text(file.read())
+        return decode_text(read_stream(invocation.stdin, bytes_max) if source == "-" else read_file(source, bytes_max))
+    except InputTooLargeError as error:
+        raise CommandError(EXIT_ERROR, str(InputTooLargeError(error.filename, DOCUMENT_BYTES_MAX))) from None
     except OSError as error:
         raise CommandError(EXIT_ERROR, f"{source}: {error.strerror or error}") from None
     except ValueError as error:

@@ -12,6 +12,7 @@ import webbrowser
 from contextlib import suppress
 from dataclasses import replace
 
+from kvserver.inputs import read_file
 from kvserver.processes import on_stop_signals, run_server_loop
 from recipes.console.connection import Connection
 from recipes.console.options import Options, parse_listen
@@ -95,8 +96,7 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
 
     try:
         for name in (cert_file, key_file):
-            with open(name, "rb"):
-                pass
+            read_file(name)
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file, no_passphrase)
     except ssl.SSLError as error:
         reason = f"no certificate that fits --key-file={key_file} ({error.reason})"

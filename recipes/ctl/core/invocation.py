@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, BinaryIO
 
+from kvserver.inputs import read_line
 from recipes._base.environment import variables_of
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.exits import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError
@@ -105,7 +106,7 @@ class Invocation:
 
             return getpass(prompt, sys.stdout)
         self.write(prompt)
-        answer = self.stdin.readline().rstrip(b"\n")
+        answer = read_line(self.stdin).rstrip(b"\n")
         self.line("")
         return answer.decode("utf-8", "surrogateescape")
 

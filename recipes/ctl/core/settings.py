@@ -6,6 +6,7 @@ import os
 import sys
 from typing import TYPE_CHECKING, Protocol
 
+from kvserver.inputs import bounded_path, read_file
 from recipes._base.environment import split_endpoints, split_user
 from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
@@ -63,7 +64,7 @@ def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
         keepalive_timeout_seconds=flags.seconds("keepalive-timeout"),
         warn=asker.complain,
         token=flags.text("auth-jwt-token"),
-        request_bytes_max=flags.number("max-request-bytes") or REQUEST_BYTES_MAX,
+        request_bytes_max=request_bytes_max(flags),
         answer_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
     )
 
@@ -78,6 +79,11 @@ def endpoints_of(flags: FlagSet) -> list[str]:
         return split_endpoints(",".join(flags.texts("endpoints")))
     except ValueError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
+
+
+def request_bytes_max(flags: FlagSet) -> int:
+    """Return the size of the largest request that is sent."""
+    return flags.number("max-request-bytes") or REQUEST_BYTES_MAX
 
 
 def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
@@ -101,13 +107,8 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     context = ssl.create_default_context()
     try:
         if cacert:
-            with open(cacert, encoding="ascii", errors="replace") as file:
-                authorities = file.read()
-            context = ssl.create_default_context(cadata=authorities)
+            context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace"))
         if cert:
-            for path in (cert, key):
-                with open(path, "rb"):
-                    pass
             _load_pair(context, cert, key)
     except ssl.SSLError:
         raise bad_args("tls: failed to find any PEM data in certificate input") from None
@@ -142,7 +143,8 @@ def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
         )
 
     try:
-        context.load_cert_chain(cert, key, passphrase)
+        with bounded_path(cert) as cert_path, bounded_path(key) as key_path:
+            context.load_cert_chain(cert_path, key_path, passphrase)
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise bad_args("tls: private key does not match public key") from None

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from kvserver.errors import NO_VOTE_YET, Code
+from kvserver.inputs import read_file
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
@@ -135,8 +136,7 @@ def _warn_of_certificates(invocation: Invocation, endpoints: Sequence[str]) -> N
             for flag, days in ending.items():
                 invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
     if os.path.isfile(path := flags.text("cert")):
-        with open(path, "rb") as file:
-            expiry = first_expiry(file.read())
+        expiry = first_expiry(read_file(path))
         if expiry is not None and (days := expiry.days_left(time.time())) < WARNING_DAYS:
             invocation.complain(f"Warning: a certificate in --cert={path} {in_words(days)}")
 

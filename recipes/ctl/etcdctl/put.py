@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import BinaryIO
+from collections.abc import Callable, Sequence
 
+from kvserver.inputs import InputTooLargeError, read_stream
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.transport import CallError
 
 _NO_VALUE = "put command needs 1 argument and input from stdin or 2 arguments"
@@ -17,7 +18,7 @@ _NO_VALUE = "put command needs 1 argument and input from stdin or 2 arguments"
 
 def run(invocation: Invocation) -> None:
     """Write a key."""
-    request = put_request(invocation.args, invocation.flags, invocation.stdin)
+    request = put_request(invocation.args, invocation.flags, lambda: _stdin_value(invocation))
     client = invocation.client()
     try:
         response = client.call("KV/Put", request, rpc_pb2.PutResponse, invocation.timeout)
@@ -26,7 +27,14 @@ def run(invocation: Invocation) -> None:
     invocation.printer().put(response)
 
 
-def put_request(args: Sequence[bytes], flags: FlagSet, stdin: BinaryIO) -> rpc_pb2.PutRequest:
+def _stdin_value(invocation: Invocation) -> bytes:
+    try:
+        return read_stream(invocation.stdin, request_bytes_max(invocation.flags))
+    except InputTooLargeError as error:
+        raise CommandError(EXIT_ERROR, f"{error} (--max-request-bytes)") from None
+
+
+def put_request(args: Sequence[bytes], flags: FlagSet, read_value: Callable[[], bytes] = bytes) -> rpc_pb2.PutRequest:
     """Make the request of a command line; txn uses it too.
 
     Raises:
@@ -39,7 +47,7 @@ def put_request(args: Sequence[bytes], flags: FlagSet, stdin: BinaryIO) -> rpc_p
         raise bad_args("put command needs only 1 argument when 'ignore-value' is set")
     value = b""
     if not ignore_value:
-        value = args[1] if len(args) > 1 else stdin.read()
+        value = args[1] if len(args) > 1 else read_value()
         if len(args) == 1 and not value:
             raise bad_args(_NO_VALUE)
     try:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BytesIO
 
+from kvserver.inputs import STDIN, InputTooLargeError, read_line
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError, bad_args
@@ -12,6 +13,7 @@ from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.gotext import parse_int, quote
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.scanning import scan_comparison, split_words
+from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.transport import CallError
 from recipes.ctl.etcdctl.delete import delete_request, leave_time_to_interrupt
 from recipes.ctl.etcdctl.get import range_request
@@ -44,14 +46,15 @@ def run(invocation: Invocation) -> None:
     client = invocation.client()
     request = rpc_pb2.TxnRequest()
     _prompt(invocation, "compares:")
-    for line in _lines(invocation):
+    script = _Script(invocation)
+    for line in script.section():
         request.compare.append(parse_compare(line))
     for title, operations in (
         ("success requests (get, put, del):", request.success),
         ("failure requests (get, put, del):", request.failure),
     ):
         _prompt(invocation, title)
-        for line in _lines(invocation):
+        for line in script.section():
             operations.append(parse_operation(line, invocation.complain))
     try:
         response = client.call("KV/Txn", request, rpc_pb2.TxnResponse, invocation.timeout)
@@ -66,17 +69,29 @@ def _prompt(invocation: Invocation, text: str) -> None:
         invocation.stdout.flush()
 
 
-def _lines(invocation: Invocation) -> list[bytes]:
-    """Read up to an empty line."""
-    lines: list[bytes] = []
-    while True:
-        line = invocation.stdin.readline()
+class _Script:
+    """The lines of standard input, limited to four times the request size: an escaped byte takes four."""
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._stdin = invocation.stdin
+        self._bytes_left = self._bytes_max = 4 * request_bytes_max(invocation.flags)
+
+    def section(self) -> Iterator[bytes]:
+        """Read up to an empty line."""
+        text = bytearray()  # a list would take twenty times the size of short lines
+        while (line := self._line()).strip():
+            text += line
+        return map(bytes.strip, BytesIO(text))
+
+    def _line(self) -> bytes:
+        try:
+            line = read_line(self._stdin, self._bytes_left)
+        except InputTooLargeError:
+            raise InputTooLargeError(STDIN, self._bytes_max) from None
         if not line.endswith(b"\n"):
             raise CommandError(EXIT_INVALID_INPUT, "EOF")
-        line = line.strip()
-        if not line:
-            return lines
-        lines.append(line)
+        self._bytes_left -= len(line)
+        return line
 
 
 def parse_compare(line: bytes) -> rpc_pb2.Compare:
@@ -143,7 +158,7 @@ def parse_operation(line: bytes, warn: Callable[[str], None]) -> rpc_pb2.Request
     except (UnknownCommandError, FlagError):
         raise CommandError(EXIT_INVALID_INPUT, f"invalid txn request: {text}") from None
     if command.name == "put":
-        return rpc_pb2.RequestOp(request_put=put_request(args, flags, BytesIO()))
+        return rpc_pb2.RequestOp(request_put=put_request(args, flags))
     if command.name == "get":
         return rpc_pb2.RequestOp(request_range=range_request(args, flags))
     if command.name == "del":

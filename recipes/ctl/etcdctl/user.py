@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvserver.inputs import read_line
 from kvserver.proto import auth_pb2, rpc_pb2
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -98,7 +99,7 @@ def revoke_role(invocation: Invocation) -> None:
 def _read_password(invocation: Invocation, name: str) -> str:
     """Read a password: twice from the terminal, or once from standard input with ``--interactive=false``."""
     if not invocation.flags.on("interactive"):
-        words = invocation.stdin.readline().split()
+        words = read_line(invocation.stdin).split()
         return words[0].decode("utf-8", "surrogateescape") if words else ""
 
     password = invocation.ask_password(f"Password of {name}: ")

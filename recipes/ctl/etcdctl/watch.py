@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import threading
-from collections import deque
 from collections.abc import Callable
+from queue import Queue
 from typing import NamedTuple
 
+from kvserver.inputs import InputTooLargeError, read_line
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.environment import variables_of
@@ -23,6 +24,7 @@ from recipes.ctl.core.following import ResumingWatches, Watch, cancel_text
 from recipes.ctl.core.gotext import quote, raw
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.scanning import split_words
+from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.transport import CallError
 from recipes.ctl.tree import watch_command
 
@@ -174,7 +176,8 @@ class _Input:
     """
 
     def __init__(self, invocation: Invocation, wake: Callable[[], None]) -> None:
-        self.lines: deque[bytes] = deque()
+        self.lines: Queue[bytes | InputTooLargeError] = Queue(maxsize=1)
+        self._line_bytes_max = request_bytes_max(invocation.flags)
         self._stdin = invocation.stdin
         self._wake = wake
         self._thread = threading.Thread(target=self._read, daemon=True)
@@ -183,11 +186,14 @@ class _Input:
     def _read(self) -> None:
         try:
             while True:
-                line = self._stdin.readline()
-                self.lines.append(line)
+                line = read_line(self._stdin, self._line_bytes_max)
+                self.lines.put(line)
                 self._wake()
                 if not line.endswith(b"\n"):
                     return
+        except InputTooLargeError as error:
+            self.lines.put(error)
+            self._wake()
         except (OSError, ValueError):
             return
 
@@ -200,7 +206,7 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
 
     def something() -> bool:
         watcher.pump()
-        return bool(lines) or any(watch.responses for watch, _ in watches)
+        return not lines.empty() or any(watch.responses for watch, _ in watches)
 
     while True:
         try:
@@ -209,8 +215,10 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
             raise CommandError(EXIT_ERROR, str(error)) from None
         for watch, program in watches:
             _print(invocation, watch, program)
-        if lines:
-            line = lines.popleft()
+        if not lines.empty():
+            line = lines.get()
+            if isinstance(line, InputTooLargeError):
+                raise line
             if not line.endswith(b"\n"):
                 raise CommandError(EXIT_INVALID_INPUT, "error reading watch request line: EOF")
             order = _read_order(invocation, watcher, line[:-1], environment)

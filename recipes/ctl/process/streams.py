@@ -8,6 +8,7 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import BinaryIO
 
+from kvserver.inputs import anonymous_file
 from recipes.ctl.core.programs import descriptor_of
 
 READ_BYTES = 65536
@@ -21,16 +22,7 @@ def input_from(data: bytes, opened: ExitStack) -> int:
 
     It is a file without a name: from a pipe, a program would read half an item as a whole one if kvctl died.
     """
-    if hasattr(os, "memfd_create"):
-        file = opened.enter_context(open(os.memfd_create("stdin"), "w+b"))  # noqa: SIM115
-    else:
-        import tempfile
-
-        file = opened.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-    file.write(data)
-    file.flush()
-    file.seek(0)
-    return file.fileno()
+    return opened.enter_context(anonymous_file(data)).fileno()
 
 
 class OutputRelay:

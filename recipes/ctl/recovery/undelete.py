@@ -10,6 +10,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
+from kvserver.inputs import read_line
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
 from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_losses
@@ -252,7 +253,7 @@ def _print_steps(invocation: Invocation, steps: Sequence[Reversal]) -> None:
 def _ask(invocation: Invocation, count: int) -> None:
     invocation.stderr.write(f"Write {_keys(count)}? [y/N] ".encode())
     invocation.stderr.flush()
-    if invocation.stdin.readline().strip().lower() not in (b"y", b"yes"):
+    if read_line(invocation.stdin).strip().lower() not in (b"y", b"yes"):
         raise CommandError(EXIT_ERROR, "nothing was written: answer y, or give --yes")
 
 

@@ -7,9 +7,9 @@ import warnings
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Literal
 
+from kvserver.inputs import read_file, read_stream
 from recipes.client.client import Client
 from recipes.cron import LATE_SECONDS_MAX
 from recipes.cron.programs import ProgramCron
@@ -54,7 +54,7 @@ def _read(invocation: Invocation) -> list[CrontabEntry]:
         raise bad_args("cron run takes one crontab file, or - for the standard input")
     (path,) = invocation.words
     try:
-        crontab = Crontab(invocation.stdin.read() if path == "-" else Path(path).read_bytes())
+        crontab = Crontab(read_stream(invocation.stdin) if path == "-" else read_file(path))
     except OSError as error:
         raise bad_args(f"{path}: {error.strerror}") from None
     except ValueError as error:

@@ -18,6 +18,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from kvserver.inputs import read_file
+from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from recipes.ctl.sidecar.template.targets import TargetFile
 
 NEW_FILE = "{file}"
@@ -34,7 +36,7 @@ class InstallError(Exception):
 def content_of(path: Path) -> bytes | None:
     """Return a file's content, None if there is no file."""
     try:
-        return path.read_bytes()
+        return read_file(path, INPUT_LARGE_FILE_BYTES_MAX)
     except FileNotFoundError:
         return None
 

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import jinja2
 import yaml
 
+from kvserver.inputs import read_file
 from kvserver.textfile import decode_text
 from recipes.client.keys import to_bytes, to_text
 from recipes.config.syntax import Loader
@@ -181,7 +182,7 @@ def _or_default(value: str | None, default: object, missing: str) -> object:
 
 def _text_of(path: Path) -> str:
     try:
-        return decode_text(path.read_bytes())
+        return decode_text(read_file(path))
     except OSError as error:
         raise jinja2.TemplateNotFound(path.name, f"{path}: {error.strerror}") from None
     except ValueError as error:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvserver.inputs import read_file
 from kvserver.textfile import decode_text, typographic_hint
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.flags import FlagSet
@@ -80,7 +81,7 @@ def _pair(word: str) -> dict[str, object]:
 
 
 def _tables(path: Path) -> Iterator[dict[str, object]]:
-    text = decode_text(path.read_bytes())
+    text = decode_text(read_file(path))
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
