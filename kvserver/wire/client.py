@@ -299,6 +299,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             if connection is not None and connection._transport is not None:
                 connection._transport.abort()
             reason = _why_unconnected(error, secure=ssl is not None)
+            _drop_tracebacks(error)
             raise GrpcError(Code.UNAVAILABLE, f"connecting to {host}:{port}: {reason}", sent=False) from error
         except BaseException:
             if connection is not None and connection._transport is not None:
@@ -518,6 +519,17 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 def _mark_retrieved(future: asyncio.Future[None] | asyncio.Future[bytes]) -> None:
     if not future.cancelled():
         future.exception()
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Break the reference cycle between a failed connect's exception, asyncio's frames and their future.
+
+    It holds the TLS layer with its 256 KiB buffer. The garbage collector counts objects, not bytes, so a client that
+    does nothing but reconnect would pile up hundreds of megabytes between two collections.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__cause__
 
 
 def _why_unconnected(error: OSError, *, secure: bool) -> str:

@@ -24,7 +24,9 @@ EXIT_BY_SIGINT = 130
 EXIT_BY_SIGPIPE = 141
 
 YOUNG_OBJECTS = 50_000
-"""New objects between two garbage collections: more than the imports of a command make, of which none is garbage."""
+"""New objects between two garbage collections while a command is imported: none of them is garbage."""
+
+_GC_THRESHOLDS = gc.get_threshold()
 
 
 def main(
@@ -132,6 +134,9 @@ def _load(name: str) -> Callable[[Invocation], None]:
 
     module, _, function = name.partition(":")
     run: Callable[[Invocation], None] = getattr(import_module(module), function)
+    if gc.get_threshold()[0] == YOUNG_OBJECTS:  # a command may run for months, and must collect its garbage
+        gc.freeze()
+        gc.set_threshold(*_GC_THRESHOLDS)
     return run
 
 
