@@ -11,13 +11,13 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
 
-from recipes.client.backoff import Backoff
 from recipes.client.clock import now
+from recipes.client.retry import Retry, is_outage
 from recipes.client.types import Json
 from recipes.client.watcher import Watcher
 from recipes.console.rendering import Rendered, render
 from recipes.console.visit import Page, ShowPage, Visit
-from recipes.errors import ClientError, CompactedError, DeadlineExceededError, RecipeError, UnavailableError
+from recipes.errors import ClientError, CompactedError, RecipeError
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
     """
     shown: dict[str, str] = {}
     in_trouble = False
-    backoff = Backoff()
+    retry = Retry(logger, f"the page {visit.path}")
     while True:
         began = now()
         try:
@@ -50,7 +50,7 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
         except (RecipeError, LookupError, ValueError) as error:
             yield {"problem": _problem(error)}
             in_trouble = True
-            await backoff.pause()
+            await retry.backoff()
             continue
         visit.monitor.silence.clear()  # somebody answers again, before the monitor has noticed
         rendered = render(page, visit)
@@ -58,7 +58,7 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
         if changes or in_trouble:
             yield {"regions": changes}
         shown, digest, in_trouble = rendered.regions, "", False
-        backoff.reset()
+        retry.reset()
         took = now() - began
         await asyncio.sleep(min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS, took * PAUSE_FACTOR)))
         await _changed(visit, page, since)
@@ -68,7 +68,7 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
 
 
 def _problem(error: Exception) -> str:
-    if isinstance(error, UnavailableError | DeadlineExceededError):
+    if is_outage(error):
         return AWAY
     return error.message if isinstance(error, ClientError) else str(error)
 

@@ -24,10 +24,11 @@ from recipes.client.clock import now
 from recipes.client.cluster import Member
 from recipes.client.endpoints import parse_endpoints
 from recipes.client.maintenance import MemberStatus
+from recipes.client.retry import is_outage
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.upkeep import Upkeep, read_upkeep
-from recipes.errors import ClientError, DeadlineExceededError, RecipeError, UnavailableError
+from recipes.errors import ClientError, RecipeError, UnavailableError
 from recipes.inventory.timeline import Timeline
 
 logger = logging.getLogger(__name__)
@@ -156,7 +157,7 @@ class Monitor:
         Raises:
             ClientError: it refused, for want of a sign-in say.
         """
-        if self.error is not None and not isinstance(self.error, UnavailableError | DeadlineExceededError):
+        if self.error is not None and not is_outage(self.error):
             raise self.error
 
     @property

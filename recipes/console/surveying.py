@@ -6,7 +6,8 @@ import asyncio
 from contextlib import suppress
 
 from recipes.client.client import Client
-from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
+from recipes.client.retry import is_transient
+from recipes.errors import ClientError
 from recipes.inventory.survey import Survey
 
 IDLE_SECONDS = 600.0
@@ -36,10 +37,9 @@ class SurveyOnDemand:
         if self._survey is not None:
             try:
                 await self._survey.check_access()
-            except (UnavailableError, DeadlineExceededError):
-                pass  # the survey says so itself
-            except ClientError:
-                self._stop()
+            except ClientError as error:
+                if not is_transient(error):  # the survey reports an outage itself
+                    self._stop()
         for task in [task for task in self._tasks if task.done()]:
             self._tasks.remove(task)
             if not task.cancelled():  # a defect: it shows, and the next look begins anew

@@ -16,7 +16,6 @@ import pytest
 from kvserver.errors import NoSpaceError, TooManyRequestsError
 from recipes import Client, Delete, Put
 from recipes.ctl.cli import main
-from recipes.ctl.etcdctl import make_mirror
 from recipes.errors import client_error
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
@@ -119,7 +118,6 @@ def test_a_busy_destination_is_waited_for_and_a_full_one_is_not(monkeypatch: pyt
         raise client_error(refusal.code, refusal.message)
 
     monkeypatch.setattr(Client, "txn", refuse)
-    monkeypatch.setattr(make_mirror, "RETRY_SECONDS", 0)
     errors = io.BytesIO()
     with NodeProcess() as node:
         for command, code in ((["put", "k", "v"], 0), (["make-mirror", node.endpoint], 1)):

@@ -10,16 +10,18 @@ The copies have no leases, and other keys of the destination are left alone.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from kvserver.errors import TooManyRequestsError
+from kvserver.errors import NoSpaceError
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes._base.models import to_value
 from recipes.client.client import Client
+from recipes.client.retry import Retry, is_transient
 from recipes.client.tls import Tls
 from recipes.client.txn import Delete, Put
 from recipes.client.types import WatchEvent
@@ -33,10 +35,7 @@ from recipes.ctl.core.settings import credentials_of
 from recipes.errors import (
     ClientError,
     CompactedError,
-    DeadlineExceededError,
-    OutcomeUnknownError,
     StoreReplacedError,
-    UnavailableError,
 )
 
 TOTAL_SECONDS = 30.0
@@ -45,7 +44,6 @@ TOTAL_SECONDS = 30.0
 GATHER_SECONDS = 0.002
 """How long a change waits for others to go along with."""
 
-RETRY_SECONDS = 1.0
 TXN_BYTES_MAX = 1 << 20
 """Of one txn: servers take 1.5 MiB unless told otherwise."""
 
@@ -56,6 +54,8 @@ PAGE_KEYS = 500
 """Keys read at once."""
 
 Operation = Put | Delete
+logger = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 
@@ -213,17 +213,17 @@ class Mirror:
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
         """Call until a server takes the call; say once that none does."""
+        retry = Retry(logger, "make-mirror")
         while True:
             try:
                 answer = await call()
             except ClientError as error:
-                is_away = isinstance(error, UnavailableError | DeadlineExceededError | OutcomeUnknownError)
-                if not is_away and error.message != TooManyRequestsError.message:
+                if not is_transient(error) or error.message == NoSpaceError.message:  # the mirror does not fit
                     raise
                 if not self._is_waiting:
                     self._is_waiting = True
                     self._invocation.complain(f"waiting for a server: {error}")
-                await asyncio.sleep(RETRY_SECONDS)
+                await retry.backoff()
             else:
                 self._is_waiting = False
                 return answer

@@ -15,8 +15,8 @@ from typing import Any
 
 import pydantic
 
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
+from recipes.client.retry import Retry
 from recipes.config.hot import HotConfig
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
@@ -138,13 +138,12 @@ class Restarter:
 
         async def take() -> None:
             await config.wait_for(lambda current: current != tried)
-            backoff = Backoff()
+            retry = Retry(logger, "the restart waits for its turn", level=logging.WARNING)
             while self._lock.held is None:
                 try:
                     await self._lock.acquire()
                 except (ClientError, SessionLostError) as error:
-                    logger.warning("the restart waits for its turn: %s; trying again", error)
-                    await backoff.pause()
+                    await retry.backoff(error)
 
         try:
             await first_of(take(), child.gone.wait(), self._programs.stopping.wait())
@@ -185,10 +184,10 @@ class Restarter:
         """Wait until a program has proved itself; return what is wrong with it, empty if nothing is."""
 
         async def prove() -> None:
-            check, backoff = self._check(variables), Backoff()
+            check, retry = self._check(variables), Retry(logger, "--check")
             async with asyncio.timeout(self._start_seconds):
                 while check is not None and not await check.passes():
-                    await backoff.pause()
+                    await retry.backoff()
             await asyncio.sleep(self._settle)
 
         try:

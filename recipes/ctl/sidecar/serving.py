@@ -12,9 +12,8 @@ from importlib.util import find_spec
 from typing import TypeVar
 
 from kvserver.processes import on_stop_signals
-from recipes.client.backoff import Backoff
+from recipes.client.retry import Retry
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError
-from recipes.errors import DeadlineExceededError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -31,13 +30,7 @@ def require(module: str, package: str, extra: str) -> None:
 
 async def when_reachable(work: Callable[[], Awaitable[T]]) -> T:
     """Return the result of ``work()``, which is tried again as long as no server answers."""
-    backoff = Backoff()
-    while True:
-        try:
-            return await work()
-        except (UnavailableError, DeadlineExceededError) as error:
-            logger.warning("waiting for the servers: %s", error)
-        await backoff.pause()
+    return await Retry(logger, "waiting for the servers", level=logging.WARNING).call(work)
 
 
 def on_hangup(callback: Callable[[], object]) -> None:
