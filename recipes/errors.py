@@ -161,6 +161,10 @@ class InUseError(RecipeError):
     """Something was not deleted because its consumers are running: stop them, or pass ``force=True``."""
 
 
+class QueueFullError(RecipeError):
+    """A queue or a pool has reached its ``max_items``; nothing was stored. Retry later, or shed the load."""
+
+
 class UnfinishedError(RecipeError):
     """Work that is to happen once was begun by a process that did not finish it; somebody has to decide what now."""
 

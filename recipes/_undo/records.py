@@ -16,7 +16,7 @@ _CLAIM = re.compile(rb"[./]claims/")
 _QUEUE_ITEM = re.compile(rb"(.*queues/[^/]+/)(?:(?:ready|delayed)/\d+/\d+|tries)/([^/]+)")
 
 _BOOKKEEPING = re.compile(
-    rb"(?<![a-zA-Z0-9])(?:queues/[^/]+/(?:(?:ready|delayed|dead)/\d+|tries)/|partitions/[^/]+/assignment\Z"
+    rb"(?<![a-zA-Z0-9])(?:queues/[^/]+/(?:(?:ready|delayed|dead)/\d+|tries|admitted|voided)/|partitions/[^/]+/assignment\Z"
     rb"|topics/[^/]+/[0-9a-f]{8}[^/]+-\d{2,3}\Z|topics\.(?:floor|buckets|groups|dead|dead\.values|revived)/"
     rb"|fires/[^/]+/\d{4}-\d\d-\d\dT|fires\.(?:last|open)/)|@history/"
 )

@@ -19,6 +19,7 @@ from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put
 from recipes.client.types import DeleteResult
 from recipes.errors import CompactedError, NotHeldError
+from recipes.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.queue.consumer import Consumer
 from recipes.queue.head import Head
 from recipes.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
@@ -34,9 +35,6 @@ PRIORITY_MAX = 999
 
 RETRY_DELAY_SECONDS = 5.0
 """How long an item waits after its first failure, unless told otherwise."""
-
-BATCH_ITEMS_MAX = 100
-"""Items put together, below the limit of 128 operations of a txn."""
 
 DEAD_ITEMS_MAX = 100
 """Dead letters read at once."""
@@ -71,6 +69,8 @@ class Queue:
         retry_delay: Seconds before an item is tried again after its first failure; four times as long after each
             further one, an hour at most. 0 to try again at once.
         keep: Seconds that dead letters are kept, at least; for ever when None.
+        max_items: The most unfinished items (waiting, delayed or claimed) that a put may leave; no limit by default.
+            Give it to every producer: the bound is not stored.
 
     ::
 
@@ -92,6 +92,7 @@ class Queue:
         max_tries: int = 5,
         retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
         keep: float | timedelta | None = None,
+        max_items: int | None = None,
     ) -> None:
         self.name = plain_name("queue", name)
         self.max_tries = whole_number("max_tries", max_tries)
@@ -101,6 +102,7 @@ class Queue:
         self._runs = Stoppable()
         self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
         self._head = Head(self._store)
+        self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
 
     # putting
 
@@ -127,6 +129,7 @@ class Queue:
             timeout: Seconds to try; the client's default when None.
 
         Raises:
+            QueueFullError: the queue has reached ``max_items``.
             OutcomeUnknownError: the item may or may not have been put. Its ``id`` repeats the call safely.
         """
         (item_id,) = await self.put_many([value], priority=priority, delay=delay, id=id, timeout=timeout)
@@ -163,10 +166,14 @@ class Queue:
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
         if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
             raise ValueError(f"give a list of 1 to {BATCH_ITEMS_MAX} items to put together")
+        if self._capacity is not None and len(values) > self._capacity.max_items:
+            raise ValueError(f"{len(values)} items never fit into max_items={self._capacity.max_items}: put fewer")
         if id is not None:
             plain_name("item", id)
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
-        return await Enqueue(self._store, id, seconds, result_key).run(list(map(to_value, values)), priority, delay)
+        return await Enqueue(self._store, self._capacity, id, seconds, result_key).run(
+            list(map(to_value, values)), priority, delay
+        )
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Take back an item that waits, with or without a delay; return whether there was such an item.

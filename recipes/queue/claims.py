@@ -28,16 +28,17 @@ from typing import Protocol, TypeVar
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
 from recipes.client.keys import to_bytes
+from recipes.client.retry import is_transient
 from recipes.client.safe_writes import fence
 from recipes.client.txn import Delete, Get, Operation, Put, Txn
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import (
+    NO_SPACE_TEXT,
     ClientError,
     LeaseNotFoundError,
     OutcomeUnknownError,
     SessionLostError,
     may_have_written,
-    may_pass,
 )
 from recipes.queue.candidates import Candidates
 from recipes.queue.head import Head, keys_of
@@ -113,10 +114,13 @@ class Claimer:
         self.candidates = Candidates()
         self.isolates = False
         self._jobs_allowed = JOBS_MAX
+        self._store_is_full = False
 
     @property
     def jobs_max(self) -> int:
         """How many jobs the next txn may claim."""
+        if self._store_is_full:  # its reserve may have room for one claim, but not for many
+            return 1
         return min(self._jobs_allowed, CONTESTED_JOBS_MAX) if self.candidates.has_rivals else self._jobs_allowed
 
     async def look(self, wanted: int) -> None:
@@ -157,6 +161,7 @@ class Claimer:
             response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
             candidates.doubt()
+            self._store_is_full = error.message == NO_SPACE_TEXT
             if along:
                 along.failed(error)
             if may_have_written(error):
@@ -166,11 +171,12 @@ class Claimer:
                 self._jobs_allowed //= 2
                 logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self._jobs_allowed)
                 return []
-            elif carried and not may_pass(error):
+            elif carried and not is_transient(error):
                 return []  # the next txn shows whose fault it was
             elif isinstance(error, LeaseNotFoundError):
                 raise self._lease_gone(session) from None
             raise
+        self._store_is_full = False
         *answers, last = response.responses[:]
         if along:
             along.answered([answer.response_txn.succeeded for answer in answers[: len(carried)]])
@@ -349,7 +355,7 @@ class Claimer:
 
     async def _persist(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
         """Repeat ``call(timeout=)`` until it is answered. If it is refused, end the session, and so its claims."""
-        attempts = Attempts(session)
+        attempts = Attempts(session, f"queue {self._store.name!r}")
         while True:
             session.check()
             try:
@@ -357,11 +363,10 @@ class Claimer:
             except LeaseNotFoundError:
                 raise self._lease_gone(session) from None
             except ClientError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     await session.close()
                     raise
-                logger.info("queue %r: %s; trying again", self._store.name, error)
-            await attempts.pause()
+                await attempts.backoff(error)
 
     def _lease_gone(self, session: Session) -> SessionLostError:
         session.probe()

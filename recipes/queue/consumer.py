@@ -19,18 +19,13 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, default_owner
 from recipes._base.lifecycle import Openable
 from recipes._parts.contender import Contender
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
+from recipes.client.retry import Retry
 from recipes.client.safe_writes import shielded
-from recipes.errors import (
-    AcquireTimeoutError,
-    ClientError,
-    SessionLostError,
-    may_pass,
-)
+from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.queue.claims import Claimed, Claimer
 from recipes.queue.head import FREE_ITEMS, Outlook, QueueLike
 from recipes.queue.job import Claim, Job, QueueItem
@@ -265,30 +260,19 @@ class Consumer(Openable):
         return f"Consumer({self._store.name!r}, {self._owner!r})"
 
 
-class Setbacks:
-    """What a consumer does about errors that come in a row: it says so once, and pauses ever longer."""
+class Setbacks(Retry):
+    """The retry policy of a consumer, for which a lost session is transient too: the next attempt opens a new one."""
 
     def __init__(self, consumer: Consumer) -> None:
-        self._consumer = consumer
-        self._backoff = Backoff()
-        self._told = False
-
-    def reset(self) -> None:
-        """Take note that something has worked."""
-        self._backoff.reset()
-        self._told = False
+        super().__init__(logger, f"queue {consumer._store.name!r}", level=logging.WARNING)
 
     async def wait_out(self, error: SessionLostError | ClientError) -> None:
-        """Pause after an error; raise it if it will not pass."""
-        name = self._consumer._store.name
+        """Back off after an error; raise it if it is permanent."""
         if isinstance(error, ClientError):
-            if not may_pass(error):
-                raise error
-            logger.log(logging.INFO if self._told else logging.WARNING, "queue %r: %s; going on", name, error)
-            self._told = True
-        elif not self._consumer._closed:
-            logger.info("queue %r: %s", name, error)
-        await self._backoff.pause()
+            await self.after(error)
+        else:
+            logger.info("%s", error)
+            await self.backoff()
 
 
 async def give_back(jobs: Sequence[Job], line: Contender | None = None) -> None:

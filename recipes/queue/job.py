@@ -19,7 +19,6 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Self, overload
 
-from kvserver.errors import Code
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.models import Model, parse_model
@@ -29,6 +28,7 @@ from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.in_time import closing, opening
 from recipes.client.keys import to_bytes
+from recipes.client.retry import is_transient
 from recipes.client.safe_writes import fence, shielded
 from recipes.client.txn import Compare, Delete, Operation, Put, Txn
 from recipes.client.types import Json
@@ -39,7 +39,6 @@ from recipes.errors import (
     OutcomeUnknownError,
     SessionLostError,
     may_have_written,
-    may_pass,
 )
 from recipes.queue.head import QueueLike
 from recipes.queue.store import ItemPosition, Tries
@@ -318,7 +317,7 @@ class Job(Held):
 
     async def _commit(self, then: Sequence[Operation]) -> int:
         """End the claim and do the rest, once, within the life of the session."""
-        attempts = Attempts(self.session)
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now")
         unknown = self._doubt
         while self.session.state is not SessionState.LOST:
             try:
@@ -328,23 +327,16 @@ class Job(Held):
                 if unknown is None or not await self._lease_lives():
                     break
                 return result.revision  # nobody but the earlier attempt can have ended the claim
-            except OutcomeUnknownError as error:
-                unknown = error
             except ClientError as error:
-                if not may_pass(error):
-                    raise
-                logger.log(
-                    logging.WARNING if error.code == Code.RESOURCE_EXHAUSTED and unknown is None else logging.INFO,
-                    "%s cannot be %s now: %s; trying again",
-                    self._what,
-                    self._settled,
-                    error,
-                )
-                if may_have_written(error):
+                if isinstance(error, OutcomeUnknownError):
+                    unknown = error
+                elif may_have_written(error):
                     if (revision := await self._gone(attempts.timeout)) is not None:
                         return revision
                     unknown = OutcomeUnknownError(error.code, error.message)
-            await attempts.pause()
+                if not is_transient(error):
+                    raise
+                await attempts.backoff(error)
         if unknown is not None:
             raise unknown
         raise self.lost_error()

@@ -19,6 +19,7 @@ from recipes.client.clock import now
 from recipes.client.safe_writes import commit_once, seconds_until
 from recipes.client.txn import CreateRevision, Get, ModRevision, Put
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
+from recipes.queue.capacity import Capacity, Usage
 from recipes.queue.history import was_there
 from recipes.queue.store import Origin, QueueStore, Tries
 
@@ -30,16 +31,23 @@ class Enqueue:
 
     Args:
         store: The queue.
+        capacity: Its bound, if it has one.
         id: The caller's name for the items, or the generated id of an earlier call that is being repeated.
         timeout: Seconds to try.
         result_key: Returns the key of an item's result, for a pool.
     """
 
     def __init__(
-        self, store: QueueStore, id: str | None, timeout: float, result_key: Callable[[str], str] | None = None
+        self,
+        store: QueueStore,
+        capacity: Capacity | None,
+        id: str | None,
+        timeout: float,
+        result_key: Callable[[str], str] | None = None,
     ) -> None:
         self._store = store
         self._client = store.client
+        self._capacity = capacity
         self._id = id
         self._earlier = None if id is None else Origin.of(id)
         self._is_named = id is not None and self._earlier is None
@@ -56,7 +64,7 @@ class Enqueue:
         """Put the items unless they were put before; return their ids."""
         store, origin = self._store, self._earlier
         if origin is None:
-            since = await self._revision()
+            since, usage = await self._read(len(values))
             origin = Origin(priority, since, await store.due_ms(delay) if delay else 0)
         name = origin.new_id() if self._id is None else self._id
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
@@ -71,23 +79,35 @@ class Enqueue:
         if self._earlier is not None:
             if await self._earlier_call_succeeded(name, origin.revision):
                 return ids
-            since = await self._revision()
+            since, usage = await self._read(len(values))
         untraced = [] if self._id is None else [CreateRevision(key) == 0 for key in self._traces]
         while True:
-            when = [ModRevision(store.fence_key) < since + 1, *untraced]
+            when, then, full = [ModRevision(store.fence_key) < since + 1, *untraced], puts, None
+            if self._capacity is not None and usage is not None:
+                if admission := self._capacity.admission(usage, len(values)):
+                    when, then = when + admission[0], [*puts, admission[1]]
+                else:
+                    full = self._capacity.full(usage)
             verify = partial(self._verify, since)
-            if await commit_once(
-                self._client, self._marker, puts, when=when, timeout=self._timeout, id=name, verify=verify
+            if not full and await commit_once(
+                self._client, self._marker, then, when=when, timeout=self._timeout, id=name, verify=verify
             ):
                 return ids
-            if untraced and await self._find_trace():
+            if self._id is not None and await self._find_trace():
                 return ids
+            if full:
+                raise full
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
-            since = await self._revision()
+            since, usage = await self._read(None)
 
-    async def _revision(self) -> int:
-        return (await self._client.range(self._store.base, timeout=self._timeout)).revision
+    async def _read(self, count: int | None) -> tuple[int, Usage | None]:
+        """Return the revision and, with a bound, the usage: a recent one if that has room for ``count`` items."""
+        usage = None
+        if self._capacity is not None and (count is None or (usage := self._capacity.recent(count)) is None):
+            usage = await self._capacity.read(self._timeout)
+            return usage.revision, usage
+        return (await self._client.range(self._store.base, timeout=self._timeout)).revision, usage
 
     async def _find_trace(self) -> int | None:
         """Return the current revision if a key shows that the items were put."""

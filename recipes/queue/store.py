@@ -11,6 +11,7 @@ Keys, below ``queues/<name>/``:
 - ``dead/<priority>/<id>``: an item that was tried often enough;
 - ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes._parts.contender`);
 - ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes.queue.head`);
+- ``admitted/..``: two counters of producers with ``max_items`` (:mod:`recipes.queue.capacity`);
 - ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes.queue.claims`);
 - ``voided/puts``: the fence, written by a producer that lost the response to a put (:mod:`recipes.queue.producer`).
 

@@ -32,6 +32,8 @@ class Queue(BlockingProxy):
         retry_delay: Seconds before an item is tried again after its first failure; four times as long after each
             further one, an hour at most. 0 to try again at once.
         keep: Seconds that dead letters are kept, at least; for ever when None.
+        max_items: The most unfinished items (waiting, delayed or claimed) that a put may leave; no limit by default.
+            Give it to every producer: the bound is not stored.
 
     ::
 
@@ -55,9 +57,16 @@ class Queue(BlockingProxy):
         max_tries: int = 5,
         retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
         keep: float | timedelta | None = None,
+        max_items: int | None = None,
     ) -> None:
         self._inner = call(
-            source.Queue, inner_client(client), name, max_tries=max_tries, retry_delay=retry_delay, keep=keep
+            source.Queue,
+            inner_client(client),
+            name,
+            max_tries=max_tries,
+            retry_delay=retry_delay,
+            keep=keep,
+            max_items=max_items,
         )
 
     @property
@@ -93,6 +102,7 @@ class Queue(BlockingProxy):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
+            QueueFullError: the queue has reached ``max_items``.
             OutcomeUnknownError: the item may or may not have been put. Its ``id`` repeats the call safely.
         """
         return run(self._inner.put(to_value(value), priority=priority, delay=delay, id=id, timeout=timeout))

@@ -55,6 +55,7 @@ class Work(BlockingProxy):
         max_tries: How often a job is begun before it becomes a dead letter of :attr:`queue`.
         retry_delay: Seconds before a job is begun again after its first failure; see :class:`~recipes.queue.Queue`.
         keep: Seconds that results and dead letters are kept, at least; for ever when None.
+        max_items: The most unfinished jobs in the pool's queue, and in each worker's inbox; no limit by default.
 
     Attributes:
         queue: The pool's queue.
@@ -83,9 +84,16 @@ class Work(BlockingProxy):
         max_tries: int = 5,
         retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
         keep: float | timedelta | None = None,
+        max_items: int | None = None,
     ) -> None:
         self._inner = call(
-            source.Work, inner_client(client), name, max_tries=max_tries, retry_delay=retry_delay, keep=keep
+            source.Work,
+            inner_client(client),
+            name,
+            max_tries=max_tries,
+            retry_delay=retry_delay,
+            keep=keep,
+            max_items=max_items,
         )
 
     @property
@@ -119,6 +127,7 @@ class Work(BlockingProxy):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
+            QueueFullError: the queue or the inbox has reached ``max_items``.
             OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
         """
         return run(self._inner.submit(to_value(value), worker=worker, priority=priority, id=id, timeout=timeout))

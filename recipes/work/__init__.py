@@ -29,17 +29,17 @@ from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable
 from recipes._parts.wait_until import wait_until
 from recipes.cache import Cache, CacheView
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
+from recipes.client.retry import Retry
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
-from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError, may_pass
+from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.group import MemberFormat, Membership
 from recipes.queue import RETRY_DELAY_SECONDS, Queue
-from recipes.queue.consumer import Consumer, give_back
+from recipes.queue.consumer import Consumer, Setbacks, give_back
 from recipes.queue.job import Job
 from recipes.queue.slots import Slots
 from recipes.session import check_ttl
@@ -125,6 +125,7 @@ class Work:
         max_tries: How often a job is begun before it becomes a dead letter of :attr:`queue`.
         retry_delay: Seconds before a job is begun again after its first failure; see :class:`~recipes.queue.Queue`.
         keep: Seconds that results and dead letters are kept, at least; for ever when None.
+        max_items: The most unfinished jobs in the pool's queue, and in each worker's inbox; no limit by default.
 
     Attributes:
         queue: The pool's queue.
@@ -151,13 +152,15 @@ class Work:
         max_tries: int = 5,
         retry_delay: float | timedelta = RETRY_DELAY_SECONDS,
         keep: float | timedelta | None = None,
+        max_items: int | None = None,
     ) -> None:
         self.name = _name("pool", name)
-        self.queue = Queue(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=keep)
+        self.queue = Queue(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items)
         self._client = client
         self._max_tries = max_tries
         self._retry_delay = retry_delay
         self._keep = keep
+        self._max_items = max_items
         self._runs = Stoppable()
 
     async def submit(
@@ -181,6 +184,7 @@ class Work:
             timeout: Seconds to try; the client's default when None.
 
         Raises:
+            QueueFullError: the queue or the inbox has reached ``max_items``.
             OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
         """
         queue = self.queue if worker is None else self._inbox(worker)
@@ -297,16 +301,8 @@ class Work:
 
     async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
         """Return an open worker, however long the servers are away."""
-        backoff = Backoff()
-        while True:
-            worker = self.worker(name, data=data, ttl=ttl)
-            try:
-                return await worker.open()
-            except ClientError as error:
-                if not may_pass(error):
-                    raise
-                logger.warning("worker %r: %s; trying again", name, error)
-            await backoff.pause()
+        retry = Retry(logger, f"worker {name!r}", level=logging.WARNING)
+        return await retry.call(lambda: self.worker(name, data=data, ttl=ttl).open())
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more jobs, waits for those under way, and returns.
@@ -321,7 +317,14 @@ class Work:
 
     def _inbox(self, worker: str) -> Queue:
         name = f"{self.name}@{_name('worker', worker)}"
-        return Queue(self._client, name, max_tries=self._max_tries, retry_delay=self._retry_delay, keep=self._keep)
+        return Queue(
+            self._client,
+            name,
+            max_tries=self._max_tries,
+            retry_delay=self._retry_delay,
+            keep=self._keep,
+            max_items=self._max_items,
+        )
 
     def _result_key(self, job_id: str) -> str:
         return f"work.results/{self.name}/{job_id}"
@@ -373,23 +376,18 @@ class Worker(Openable):
         return await opening(self._client, self._next(), lambda job: give_back([job]))
 
     async def _next(self) -> WorkJob:
-        backoff = Backoff()
+        setbacks = Setbacks(self._shared)
         while True:
             try:
                 job = await self._claim()
                 await self._announce(job)
                 return job
-            except SessionLostError as error:
-                logger.info("worker %r: %s", self.name, error)
-            except ClientError as error:
-                if not may_pass(error):
-                    raise
-                logger.info("worker %r: %s; going on", self.name, error)
+            except (SessionLostError, ClientError) as error:
+                await setbacks.wait_out(error)
             except RuntimeError:
                 if self._closed:
                     raise StopAsyncIteration from None
                 raise
-            await backoff.pause()
 
     async def _announce(self, job: WorkJob) -> None:
         """Show in the pool's view that this worker has a job; give the job back if that fails."""

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes import Client, ClientError, Put, Queue, Txn
+from recipes import Client, ClientError, Job, Put, Queue, Txn, Work
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -68,3 +69,28 @@ async def test_a_queue_goes_on_once_there_is_room(small: str) -> None:
             assert last.text == "after"
             await last.ack()
             assert (await queue.stats()).claimed == 0
+
+
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_a_worker_drains_the_queue_that_fills_a_kvserver(kind: type[Queue | Work]) -> None:
+    name = "mail" * 200  # a full round of such claims exceeds what one lease may hold in the reserve
+    with NodeProcess(args=["--unsafe-no-fsync", "--quota-backend-bytes", str(QUOTA_BYTES)]) as server:
+        async with Client(server.endpoint, timeout=SECONDS) as kv:
+            queue, recipe = Queue(kv, name), kind(kv, name, max_tries=2, retry_delay=0.01)
+            await queue.put_many(["bad"] * 3)
+            with pytest.raises(ClientError, match="space exceeded"):
+                while True:
+                    await queue.put("x" * 50_000)
+
+            async def handle(job: Job) -> None:
+                if job.text == "bad":
+                    raise ValueError("bad")
+
+            async def is_drained() -> bool:
+                stats = await queue.stats()
+                return worker.done() or (stats.ready, stats.delayed, stats.dead) == (0, 0, 3)
+
+            worker = asyncio.create_task(recipe.run(handle, concurrency=32))
+            await eventually(is_drained)
+            recipe.stop()
+            await worker

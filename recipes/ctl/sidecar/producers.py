@@ -11,9 +11,9 @@ from recipes._base.arguments import whole_number
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.arguments import seconds_of
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exits import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.errors import OutcomeUnknownError
+from recipes.errors import OutcomeUnknownError, QueueFullError
 from recipes.queue import Queue
 from recipes.topic import MESSAGE_BYTES_MAX, Topic
 
@@ -24,8 +24,11 @@ def push(invocation: Invocation) -> None:
     name, value = _name_and_value(invocation)
 
     async def send(client: Client) -> str:
-        queue = Queue(client, name)
-        return await queue.put(value, priority=flags.number("priority"), delay=delay, id=_id(invocation))
+        queue = Queue(client, name, max_items=whole_number("--max-items", flags.number("max-items"), least=0) or None)
+        try:
+            return await queue.put(value, priority=flags.number("priority"), delay=delay, id=_id(invocation))
+        except QueueFullError as error:
+            raise CommandError(EXIT_NOT_FREE, str(error)) from None
 
     _send_and_print(invocation, "id", send)
 

@@ -50,6 +50,7 @@ def queue_commands() -> tuple[Command, ...]:
             flags=(
                 Flag("priority", 100, "0 to 999; smaller ones go first"),
                 Flag("delay", 0, "how long it waits before it is handed out", kind=DURATION),
+                Flag("max-items", 0, "exit with 75 if the queue has this many unfinished items; 0 for no limit"),
                 _ID,
             ),
             bare_is_name=True,
