@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping
+from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
 
@@ -125,14 +126,15 @@ def _write_model(value: object) -> bytes:
     fewest = min(faults, key=len)
     raise ValueError(
         f"{type(value).__name__} does not read back what it writes for {', '.join(fewest)}: "
-        "look at aliases, secrets and validators there, or give the JSON as text"
+        "check aliases, secrets, validators and unions without a discriminator there, or give the JSON as text"
     )
 
 
 def changed_fields(given: object, back: object, *, excluded: bool, path: str = "") -> list[str]:
     """Return the dotted names of the fields that are not what they were, after writing and reading.
 
-    Another type for the same content is no change: a tuple may come back as a list, and "8" as 8.
+    Another type for the same content is no change: a tuple may come back as a list, and "8" as 8. Another model or
+    enum class is one: a union picks the first class that fits.
 
     Args:
         given: What was written.
@@ -148,6 +150,10 @@ def changed_fields(given: object, back: object, *, excluded: bool, path: str = "
             return []
     except ValueError:
         pass  # arrays have no truth; they are compared as they are written
+    written, read = _classes(given), _classes(back)
+    if written and read and written != read and path:
+        names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
+        return [f"{path} ({names[0]} is read as {names[1]})"]
     before, after = _parts(given, excluded), _parts(back, excluded)
     if before is None or after is None:
         return [] if _revealed(given) == _revealed(back) else [path or "the whole"]
@@ -159,6 +165,15 @@ def changed_fields(given: object, back: object, *, excluded: bool, path: str = "
         else:
             changed.append(inner)
     return changed
+
+
+def _classes(value: object) -> set[type]:
+    """Return the model or enum class of a value, or those of a set's members. ``Box[int]`` counts as ``Box``."""
+    return {
+        getattr(member, "__pydantic_generic_metadata__", {}).get("origin") or type(member)
+        for member in (value if isinstance(value, set | frozenset) else [value])
+        if _is_model(member) or isinstance(member, Enum)
+    }
 
 
 def _parts(value: Any, excluded: bool) -> dict[str, object] | None:

@@ -5,7 +5,7 @@
 - ``store``: :class:`~recipes.config.store.ConfigStore`, what editors use: publishing, history, diff, rollback, staged
   releases. It knows no model, so ``kvctl config`` uses it too; ``reader`` is its reading half;
 - ``records``, ``document``, ``binding``: what is stored, how documents are written, and how they become an instance of
-  the application's model;
+  the application's model; ``merging`` keeps what other versions of the model have;
 - ``reports``, ``schema``, ``fields``: what a program tells its editors, and what is checked with that.
 
 Keys, below the client's namespace:
@@ -19,6 +19,7 @@ Keys, below the client's namespace:
                                 together
 ``<key>@schema``                the JSON schema of a program's model, so that editors can check a document before
 ``<key>@refused/<instance>``    why an instance does not use the version in force; every change deletes them all
+``<key>@refused/@last-good``    the version that they use instead, for processes that start meanwhile
 ==============================  ========================================================================================
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a

@@ -2,18 +2,23 @@
 
 The model is a pydantic model or a dataclass. Its JSON schema says which fields are secrets: those of type
 ``pydantic.SecretStr``, and any other marked ``Field(json_schema_extra={"writeOnly": True})``.
+
+Reading and writing run the application's validators: call them through ``call_user_code``.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Generic, TypeVar, cast
 
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
-from pydantic_core import CoreSchema
+from pydantic_core import CoreSchema, core_schema
 
 from kvserver.textfile import decode_text
 from recipes._base.models import changed_fields
@@ -28,11 +33,31 @@ from recipes.config.document import (
     read_document,
     write_document,
 )
-from recipes.config.schema import as_meant, unknown_fields
+from recipes.config.merging import carry_over, with_field
+from recipes.config.schema import as_meant, field_paths, unknown_fields, without_values
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
 Model = TypeVar("Model")
+
+
+@dataclass(frozen=True, slots=True)
+class Usable(Generic[Model]):
+    """A valid configuration.
+
+    Attributes:
+        model: The configuration.
+        raw: What it was read from; empty for the default.
+        version: The revision at which it was written; 0 for the default.
+        unknown_fields: Fields that have no effect, each with the name that was probably meant, or "".
+        guesses: A note for each ambiguous YAML scalar in a field without a type.
+    """
+
+    model: Model
+    raw: Raw
+    version: int
+    unknown_fields: dict[str, str] = field(default_factory=dict)
+    guesses: tuple[str, ...] = ()
 
 
 class Binding(Generic[Model]):
@@ -77,17 +102,37 @@ class Binding(Generic[Model]):
             reason = f"{type(error).__name__}: {error}"
         raise ConfigInvalidError(f"{self._key} is no valid {self._name}: {reason}", reason=reason)
 
-    def unknown_fields(self, raw: Mapping[bytes, bytes]) -> dict[str, str]:
+    def load(self, raw: Raw, version: int) -> Usable[Model]:
+        """Return the validated configuration together with what in it is probably a mistake.
+
+        Raises:
+            ConfigInvalidError: the document does not parse or validate.
+        """
+        model, plain = self.read(raw), self.plain(raw)
+        guesses: list[str] = []
+        if self._format == "yaml":
+            as_meant(plain, self._schema, guesses)
+        unknown = {".".join(path): meant for path, meant in self._unknown_fields(plain).items()}
+        return Usable(model, raw, version, unknown, tuple(guesses))
+
+    def plain(self, raw: Mapping[bytes, bytes]) -> Json:
+        """Return a stored configuration as plain data.
+
+        Raises:
+            ValueError: it does not parse.
+        """
+        return nest(raw) if self._format is None else read_document(decode_text(raw[b""]), self._format)
+
+    def _unknown_fields(self, plain: Json) -> dict[Path, str]:
         """Return the fields of a valid document that have no effect, each with the name that was probably meant, or "".
 
         The schema knows a field by one name only, and models may take several. So each field is left out once, to see
         whether that makes a difference.
         """
-        plain = nest(raw) if self._format is None else read_document(decode_text(raw[b""]), self._format)
         return {
-            ".".join(path): meant
+            path: meant
             for path, meant in unknown_fields(plain, self._schema).items()
-            if self._is_the_same(plain, _without(plain, path))
+            if self._is_the_same(plain, with_field(plain, path, None))
         }
 
     def _is_the_same(self, valid: Json, changed: Json) -> bool:
@@ -102,21 +147,31 @@ class Binding(Generic[Model]):
             return self._adapter.validate_strings(plain)
         if self._format == "json":
             return self._adapter.validate_json(json.dumps(plain))
-        return self._adapter.validate_python(as_meant(plain, self._schema))
+        return self._adapter.validate_python(as_meant(plain, self._schema) if self._format == "yaml" else plain)
 
-    def write(self, value: Model) -> str:
+    def write(self, value: Model, replaced: Raw | None = None, shared_schema: Mapping[str, Json] | None = None) -> str:
         """Return a configuration as a document, after checking that it is read back as it is; for a tree as JSON.
 
+        Values that this process took from its environment are left out, and stored fields that the model does not know
+        are kept: another version of the program may use them.
+
+        Args:
+            value: The configuration.
+            replaced: The stored configuration that it replaces.
+            shared_schema: The stored schema, which has the fields that other versions use.
+
         Raises:
-            ConfigInvalidError: it does not fit the model, cannot be written, or would come back changed.
+            ConfigInvalidError: it does not fit the model, cannot be written, would come back changed, or would drop a
+                field that the model does not know.
         """
+        stored: Json = None
+        with suppress(ValueError):  # nothing can be kept of a document that does not parse
+            stored = self.plain(replaced) if replaced else None
         try:
-            plain = _revealed(
-                cast(Json, self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
-                self._adapter.dump_python(value, by_alias=True, warnings=False),
-            )
-            document = write_document(plain, self._format or "json")
-            raw = flatten(plain) if self._format is None else {b"": document.encode()}
+            plain = self._without_environment(self._dump(value), stored)
+            if replaced and stored is not None:
+                plain = self._with_foreign_fields(plain, replaced, stored, shared_schema)
+            document, raw = write_document(plain, self._format or "json"), self._raw(plain)
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._key} cannot be written: {error}", reason=str(error)) from None
         if changed := changed_fields(value, self.read(raw), excluded=True):
@@ -129,13 +184,89 @@ class Binding(Generic[Model]):
             raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
         return document
 
+    def _dump(self, value: Model) -> Json:
+        return _revealed(
+            cast(Json, self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
+            self._adapter.dump_python(value, by_alias=True, warnings=False),
+        )
+
+    def _raw(self, plain: Json) -> Raw:
+        return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
+
+    def _read_back(self, plain: Json) -> Model | None:
+        """Return what plain data are read as once they are stored; None if they are invalid."""
+        try:
+            return self.read(self._raw(plain))
+        except ConfigInvalidError:
+            return None
+
+    def _without_environment(self, plain: Json, stored: Json) -> Json:
+        """Leave as it is stored, or absent, each field for which this process supplies the same value by itself.
+
+        That may be any field of a pydantic-settings model. In other models it is a secret, or a scalar from a default
+        factory; their constant defaults are written, so that programs without the model see them.
+        """
+        whole = self._read_back(plain)
+        if whole is None:
+            return plain
+        wanted, fields, secrets = self._dump(whole), field_paths(self._schema), self.secrets()
+        for path, value in _fields(plain, ()):
+            rules = fields.get(path, {})
+            is_computed = bool(rules) and "default" not in rules and isinstance(value, str | int | float)
+            if not (self._reads_environment or is_computed or path in secrets):
+                continue
+            is_constant = "default" in rules and rules["default"] == value
+            for source in (stored,) if is_constant else (stored, None):
+                shorter = with_field(plain, path, source)
+                back = whole if shorter == plain else self._read_back(shorter)
+                if back is not None and self._dump(back) == wanted and self._raw(shorter):
+                    plain = shorter
+                    break
+        return plain
+
+    def _with_foreign_fields(
+        self, plain: Json, replaced: Raw, stored: Json, shared_schema: Mapping[str, Json] | None
+    ) -> Json:
+        """Add the stored fields that the model does not know.
+
+        Raises:
+            ValueError: they cannot be kept.
+        """
+        try:
+            understood, foreign = self._dump(self.read(replaced)), self._unknown_fields(stored)
+        except ConfigInvalidError:
+            understood, foreign = None, unknown_fields(stored, self._schema)
+        advice = "publish from the version that has it, or edit the document with `kvctl config publish`"
+        try:
+            merged = carry_over(plain, stored, understood, foreign)
+        except ValueError as error:
+            raise ValueError(f"{error}: {advice}") from None
+        if merged == plain or self._read_back(merged) is not None or self._read_back(plain) is None:
+            return merged
+        # The model forbids extra fields. Those that no version knows are typos, which a publish may repair.
+        typos = foreign if shared_schema is None else unknown_fields(stored, shared_schema)
+        if used := [".".join(path) for path in foreign if path not in typos]:
+            raise ValueError(f"it would drop {', '.join(used)}, which another version of the program uses: {advice}")
+        return plain
+
     @cached_property
     def _schema(self) -> dict[str, Json]:
         return self.schema()
 
+    @cached_property
+    def _reads_environment(self) -> bool:
+        """Whether the model is or contains a pydantic-settings class."""
+        generator = _Lenient()
+        generator.generate(self._adapter.core_schema)
+        return generator.met_settings
+
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
         return cast("dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=_Lenient))
+
+    def shared_schema(self) -> dict[str, Json]:
+        """Return the schema to store for editors. It requires no field if the environment can supply them."""
+        return without_values(self._schema, ("default", "examples", *(["required"] if self._reads_environment else [])))
 
     def secrets(self) -> tuple[Path, ...]:
         """Return where the model has secrets."""
@@ -174,20 +305,27 @@ def _revealed(shown: Json, real: object) -> Json:
     return shown
 
 
-def _without(plain: Json, path: Path) -> Json:
-    """Return data without one field."""
-    name, *inner = path
-    if isinstance(plain, list):
-        return [_without(item, tuple(inner)) if str(place) == name else item for place, item in enumerate(plain)]
-    if not isinstance(plain, dict):
-        return plain
-    if not inner:
-        return {key: value for key, value in plain.items() if key != name}
-    return {key: _without(value, tuple(inner)) if key == name else value for key, value in plain.items()}
+def _fields(plain: Json, path: Path) -> Iterator[tuple[Path, Json]]:
+    """Yield the fields of nested dictionaries, each group before what is in it."""
+    for name, value in plain.items() if isinstance(plain, dict) else ():
+        yield (*path, name), value
+        yield from _fields(value, (*path, name))
+
+
+def is_settings(kind: type) -> bool:
+    """Return whether a class is a pydantic-settings model, without importing that optional package."""
+    module = sys.modules.get("pydantic_settings")
+    return module is not None and issubclass(kind, module.BaseSettings)
 
 
 class _Lenient(GenerateJsonSchema):
     """Leaves types open that JSON schema cannot describe, instead of failing."""
+
+    met_settings = False
+
+    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
+        self.met_settings |= is_settings(schema["cls"])
+        return super().model_schema(schema)
 
     def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
         return {}

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
 from recipes._base.functions import called_by, check_function, leave_running, perform
+from recipes.client.background import call_user_code
 from recipes.client.forking import keep
 from recipes.config.binding import Model
 
@@ -88,9 +89,13 @@ class Callbacks(Generic[Model]):
 
     @staticmethod
     async def _call(field: str | None, function: Callback, old: Model, new: Model) -> None:
-        before, after = (old, new) if field is None else (field_of(old, field), field_of(new, field))
-        if before != after:
-            await perform(function, before, after)
+        if change := await call_user_code(_change, field, old, new):  # a field may be a property
+            await perform(function, *change)
+
+
+def _change(field: str | None, old: object, new: object) -> tuple[object, object] | None:
+    before, after = (old, new) if field is None else (field_of(old, field), field_of(new, field))
+    return (before, after) if before != after else None
 
 
 def field_of(value: object, path: str) -> object:

@@ -10,6 +10,7 @@ import math
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import date, time
 from typing import Literal, TypeAlias
 
 import yaml
@@ -139,10 +140,16 @@ def check_json_text(text: str) -> None:
 def _plain(value: object) -> Json:
     """Dates and other things that JSON does not know become texts."""
     if isinstance(value, dict):
-        return {str(key): _plain(inner) for key, inner in value.items()}
+        return {_name(key): _plain(inner) for key, inner in value.items()}
     if isinstance(value, list):
         return [_plain(inner) for inner in value]
+    if isinstance(value, date | time):
+        return value.isoformat()
     return value if value is None or isinstance(value, str | int | float | bool) else str(value)
+
+
+def _name(key: object) -> str:
+    return json.dumps(key) if key is None or isinstance(key, bool) else str(key)
 
 
 def write_document(plain: Json, format: DocumentFormat) -> str:

@@ -1,45 +1,84 @@
-"""What a program starts with when the configuration in force cannot be used: the newest valid version that is known."""
+"""What a process starts with when the active configuration is invalid: the newest valid version that is known.
+
+It should be the one that running processes kept. A document that was written with a plain put is not in the history,
+so two more places are searched: the copy that a running process stored when it rejected the active version, and the
+key's earlier revisions, until they are compacted.
+"""
 
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
-from typing import Generic
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 
-from recipes.config.binding import Binding, Model, raw_of
+from recipes.client.background import call_user_code
+from recipes.client.client import Client
+from recipes.client.keys import to_bytes
+from recipes.config.binding import Binding, Model, Usable, raw_of
 from recipes.config.document import DocumentFormat, Raw
+from recipes.config.reports import last_good_key, read_last_good
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError
 
 logger = logging.getLogger(__name__)
 
-
-@dataclass(frozen=True, slots=True)
-class Usable(Generic[Model]):
-    """A valid configuration.
-
-    Attributes:
-        model: The configuration.
-        raw: What it was read from.
-        version: The revision at which it was written; 0 for the default.
-    """
-
-    model: Model
-    raw: Raw
-    version: int
+REVISIONS_MAX = 20
+"""Earlier revisions of an invalid configuration that a starting process tries."""
 
 
 async def newest_valid(
-    store: ConfigStore, binding: Binding[Model], format: DocumentFormat | None
+    client: Client, store: ConfigStore, binding: Binding[Model], format: DocumentFormat | None, active: int
 ) -> Usable[Model] | None:
-    """Return the newest version in the history that the program can use; None when there is none, or no answer."""
-    try:
-        async for entry in store._newest_first():
-            try:
-                raw = raw_of(entry.document, format)
-                return Usable(binding.read(raw), raw, entry.version)
-            except (ConfigInvalidError, ValueError):
-                continue
-    except ClientError as error:
-        logger.info("the history of %s cannot be read: %s", store.key, error)
-    return None
+    """Return the newest stored version that the program can use; None if there is none, or no server responds.
+
+    Args:
+        client: The client.
+        store: The configuration.
+        binding: The program's model.
+        format: How the document is written; None for a tree of keys.
+        active: The version of the active configuration; 0 if it was deleted.
+    """
+    found: Usable[Model] | None = None
+    for versions in (
+        _history(store, format),
+        _kept_by_others(client, store.key, active),
+        _revisions(client, store.key, active, is_tree=format is None),
+    ):
+        try:
+            async with aclosing(versions):
+                async for raw, version in versions:
+                    if found is not None and version <= found.version:
+                        break
+                    with suppress(ConfigInvalidError):
+                        found = await call_user_code(binding.load, raw, version)
+                        break
+        except ClientError as error:
+            logger.info("the history of %s cannot be read: %s", store.key, error)
+    return found
+
+
+async def _history(store: ConfigStore, format: DocumentFormat | None) -> AsyncGenerator[tuple[Raw, int], None]:
+    async for entry in store._newest_first():
+        try:
+            raw = raw_of(entry.document, format)
+        except ValueError:
+            continue
+        yield raw, entry.version
+
+
+async def _kept_by_others(client: Client, key: str, active: int) -> AsyncGenerator[tuple[Raw, int], None]:
+    kept = read_last_good(await client.get(last_good_key(key)))
+    if kept is not None and (kept[1] <= active or not active):
+        yield kept
+
+
+async def _revisions(client: Client, key: str, active: int, *, is_tree: bool) -> AsyncGenerator[tuple[Raw, int], None]:
+    head = to_bytes(f"{key}/" if is_tree else key)
+    revision = active if is_tree else active - 1  # a tree may have become invalid by losing a key since
+    for _ in range(REVISIONS_MAX):
+        items = await client.range(head, prefix=is_tree, revision=revision) if revision > 0 else ()
+        if not len(items):
+            return
+        version = max(item.mod_revision for item in items)
+        yield {item.raw_key[len(head) :]: item.value for item in items}, version
+        revision = version - 1

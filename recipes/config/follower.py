@@ -12,7 +12,7 @@ has is applied like any other change. So an older configuration comes into force
 there is no default or ``on_deleted="keep"``, is refused.
 
 A program starts whenever there is anything to start with: when the configuration in force is invalid, with the newest
-valid version that the history or the cache has; when no server can be reached, with the cache; else with the default.
+valid version that the store or the cache has; when no server can be reached, with the cache; else with the default.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Generic, Literal, Self
@@ -31,19 +32,21 @@ from recipes._base.functions import tell
 from recipes._base.lifecycle import Condition, Openable
 from recipes._parts.filecache import FileCache, Snapshot, State
 from recipes._parts.mirror import Change, Mirror
-from recipes.client.backoff import Backoff
+from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.keys import to_bytes, to_text
+from recipes.client.retry import Retry
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Compare, ModRevision
-from recipes.config.binding import Binding, Model, raw_of
+from recipes.client.types import Json
+from recipes.config.binding import Binding, Model, Usable, raw_of
 from recipes.config.callbacks import Callbacks
-from recipes.config.document import DocumentFormat
-from recipes.config.fallback import Usable, newest_valid
+from recipes.config.document import DocumentFormat, Raw
+from recipes.config.fallback import newest_valid
 from recipes.config.records import decode_staged
 from recipes.config.reports import Reports
-from recipes.config.schema import without_values
+from recipes.config.schema import problems
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError
 
@@ -87,12 +90,14 @@ class Follower(Openable, Generic[Model]):
         self._default = default
         self._labels = labels
         self._instance = instance
-        self._reports = Reports(client, key, self._instance, without_values(binding.schema()) if store_schema else None)
+        self._reports = Reports(client, key, self._instance, binding.shared_schema() if store_schema else None)
         self._rng = random.Random()
         self._current: Model | None = None
         self._version = 0
         self._is_staged = False
-        self._applied: dict[bytes, bytes] | None = None
+        self._applied: Usable[Model] | None = None
+        self._is_outdated = False  # the mirrors have changed since they were last read
+        self._applying: asyncio.Task[None] | None = None
         self._refused_release = 0
         self._began_without_servers = False
         self._callbacks: Callbacks[Model] = Callbacks(key)
@@ -122,7 +127,8 @@ class Follower(Openable, Generic[Model]):
 
     def after_fork(self) -> None:
         """Go on in a forked child: the mirrors follow by themselves, the tasks are the parent's."""
-        keep((self._tasks, self._timer, self._catching_up))
+        keep((self._tasks, self._timer, self._catching_up, self._applying))
+        self._applying = None
         self._callbacks.forget()
         is_open = bool(self._tasks)
         self._tasks, self._timer, self._burst_since, self._catching_up = [], None, None, None
@@ -139,8 +145,9 @@ class Follower(Openable, Generic[Model]):
         self._apply_soon()
 
     def _on_release_change(self, changes: list[Change]) -> None:
-        if self._current is None:
-            return  # the first listing; open() applies it
+        if not self._tasks:
+            self._is_outdated = True  # open() applies it
+            return
         gone = max((change.revision for change in changes if change.new is None), default=0)
         if gone > self._mirror.revision:
             if self._catching_up is None:
@@ -150,14 +157,15 @@ class Follower(Openable, Generic[Model]):
 
     async def _catch_up(self) -> None:
         """Read the document at least as new as the end of the staged release, then apply."""
-        backoff = Backoff()
+        retry = Retry(logger, f"configuration {self._key}")
         while self._release.revision > self._mirror.revision:
             try:
                 await self._mirror.resync()
             except ClientError as error:
-                logger.info("configuration %s: %s", self._key, error)
-            if self._release.revision > self._mirror.revision:  # servers that are away, or another store
-                await backoff.pause()
+                await retry.backoff(error)
+            else:
+                if self._release.revision > self._mirror.revision:  # another store
+                    await retry.backoff()
         self._catching_up = None
         self._apply_soon()
 
@@ -165,52 +173,62 @@ class Follower(Openable, Generic[Model]):
         logger.log(self._mirror.end_level, "configuration %s is not followed any more: %s", self._key, error)
 
     def _apply_soon(self) -> None:
-        if self._current is None or self._catching_up is not None:
+        if not self._tasks or self._catching_up is not None:
+            self._is_outdated = True
             return
         loop = asyncio.get_running_loop()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._debounce <= 0:
-            self._apply()
+            self._start_applying()
             return
         if self._burst_since is None:
             self._burst_since = loop.time()
         delay = min(self._debounce, max(0.0, self._burst_since + self._debounce_max - loop.time()))
-        self._timer = loop.call_later(delay, self._apply)
+        self._timer = loop.call_later(delay, self._start_applying)
 
     # applying
 
-    def _apply(self) -> None:
-        """Parse what the mirrors have, and swap it in or refuse it."""
-        self._timer = None
-        self._burst_since = None
-        self._was_stored |= bool(self._mirror.state)
-        if not self._apply_release():
-            try:
-                self._take(*self._read(self._mirror.state), staged=False)
-            except ConfigInvalidError as error:
-                error.mod_revision = newest_revision(self._mirror.state)
-                if self._current is None:
-                    raise
-                self._refuse(error, self._unchanged(error.mod_revision))
-                if self._began_without_servers and self._mirror.revision:
-                    self._tasks.append(asyncio.get_running_loop().create_task(self._improve()))
-            if self._mirror.revision:
-                self._began_without_servers = False
+    def _start_applying(self) -> None:
+        self._timer = self._burst_since = None
+        self._is_outdated = True
+        if self._applying is None or self._applying.done():
+            self._applying = asyncio.get_running_loop().create_task(self._apply_until_current())
+
+    async def _apply_until_current(self) -> None:
+        while self._is_outdated and self._catching_up is None:
+            await self._apply()
+
+    async def _apply(self) -> None:
+        """Parse what the mirrors have, and swap it in or refuse it. They may move on while it is validated."""
+        self._is_outdated = False
+        document, release, revision = dict(self._mirror.state), dict(self._release.state), self._mirror.revision
+        self._was_stored |= bool(document)
+        staged = await self._read_release(release)
+        try:
+            self._take(staged or await self._read(document), {**document, **release}, staged=staged is not None)
+        except ConfigInvalidError as error:
+            error.mod_revision = newest_revision(document)
+            if self._current is None:
+                raise
+            self._refuse_document(error)
+            if self._began_without_servers and revision:
+                self._tasks.append(asyncio.get_running_loop().create_task(self._improve()))
+        if revision and staged is None:
+            self._began_without_servers = False
         self._condition.notify_all()
 
-    def _apply_release(self) -> bool:
-        """Use the staged release if there is a valid one for this instance; return whether that was so."""
-        item = self._release.state.get(self._staged_key)
+    async def _read_release(self, state: State) -> Usable[Model] | None:
+        """Return the staged release if there is a valid one for this instance."""
+        item = state.get(self._staged_key)
         if item is None or item.mod_revision == self._refused_release:
-            return False
+            return None
         try:
             release = decode_staged(item.value, item.mod_revision)
             if not release.audience.includes(self._key, self._instance, self._labels):
-                return False
-            raw = raw_of(release.document, self._format)
-            model = self._current if raw == self._applied else self._binding.read(raw)
+                return None
+            return await self._load(raw_of(release.document, self._format), item.mod_revision)
         except (ValueError, TypeError, KeyError, ConfigInvalidError) as error:
             self._refused_release = item.mod_revision
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
@@ -222,10 +240,7 @@ class Follower(Openable, Generic[Model]):
                 ),
                 ModRevision(f"{self._key}@staged") == item.mod_revision,
             )
-            return False
-        assert model is not None
-        self._take(model, raw, item.mod_revision, staged=True)
-        return True
+            return None
 
     async def _improve(self) -> None:
         """Take a newer version than the one with which the program began while no server could be reached."""
@@ -233,20 +248,21 @@ class Follower(Openable, Generic[Model]):
         self._condition.notify_all()
 
     async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
-        """Return the newest valid version that the history or the cache has, None when they have none.
+        """Return the newest valid version that the store or the cache has, None when they have none.
 
         Args:
             cached: What was in force before this process began.
         """
         found = None
         if self._mirror.revision:  # else no server can be reached
-            found = await newest_valid(self.store, self._binding, self._format)
+            active = newest_revision(self._mirror.state)
+            found = await newest_valid(self._client, self.store, self._binding, self._format, active)
         if cached is not None:
             document = {key: item for key, item in cached.state.items() if key != self._staged_key}
             try:
-                model, raw, version = self._read(document)
-                if raw and (found is None or version > found.version):
-                    found = Usable(model, raw, version)
+                kept = await self._read(document)
+                if kept.raw and (found is None or kept.version > found.version):
+                    found = kept
             except ConfigInvalidError:
                 pass
         return found
@@ -265,71 +281,77 @@ class Follower(Openable, Generic[Model]):
             self._prefix + key: kv_pb2.KeyValue(key=self._prefix + key, value=value, mod_revision=found.version)
             for key, value in found.raw.items()
         }
-        self._take(found.model, found.raw, found.version, staged=False, document=kept)
+        self._take(found, {**kept, **self._release.state}, staged=False)
         self.last_error = error
         return True
 
-    def _read(self, state: State) -> tuple[Model, dict[bytes, bytes], int]:
-        """Return the configuration that a state of the document's keys holds, its keys and its version.
+    async def _read(self, state: State) -> Usable[Model]:
+        """Return the configuration that a state of the document's keys holds.
 
         Raises:
             ConfigInvalidError: it holds none that is valid.
         """
         raw = {key[len(self._prefix) :]: item.value for key, item in state.items()}
-        if raw == self._applied and self._current is not None:  # back to what is in force
-            return self._current, raw, newest_revision(state)
-        if raw:
-            return self._binding.read(raw), raw, newest_revision(state)
+        if raw or (self._applied is not None and not self._applied.raw):
+            return await self._load(raw, newest_revision(state))
         if self._keeps and self._was_stored:
             raise ConfigInvalidError(f"{self._key} was deleted: publish it again", reason="it was deleted")
         if self._default is not None:
-            return self._default, raw, 0
+            return Usable(self._default, raw, 0)
         raise ConfigInvalidError(
             f"there is no configuration at {self._key}: store one, or give default=", reason="it does not exist"
         )
 
-    def _take(
-        self, new: Model, raw: dict[bytes, bytes], version: int, *, staged: bool, document: State | None = None
-    ) -> None:
-        """Put a configuration in force.
+    async def _load(self, raw: Raw, version: int) -> Usable[Model]:
+        if self._applied is not None and raw == self._applied.raw:  # back to what is active
+            return replace(self._applied, version=version)
+        return await call_user_code(self._binding.load, raw, version)
+
+    def _take(self, new: Usable[Model], state: State, *, staged: bool) -> None:
+        """Activate a configuration.
 
         Args:
             new: The configuration.
-            raw: What it was read from.
-            version: The revision at which it was written.
+            state: The keys of the document and the staged release, for the cache.
             staged: Whether it is the staged release.
-            document: What to keep in the cache for the document; by default what is stored.
         """
-        if self._applied and not raw and self._was_stored:
+        old, self._applied = self._applied, new
+        if old is not None and old.raw and not new.raw and self._was_stored:
             logger.warning(
                 'configuration %s was deleted: the default is in force; on_deleted="keep" keeps the last good one',
                 self._key,
             )
-        old, self._current = self._current, new
-        self._applied = raw
-        self._version = version
+        self._current = new.model
+        self._version = new.version
         self._is_staged = staged
+        self.unknown_fields = new.unknown_fields
         if not self._refused_release or self._refused_release not in _versions(self._release.state):
             self.last_error = None
-        self._look_for_mistakes()
+        self._log_mistakes(new, old)
         if self._cache is not None:
-            self._cache.save({**(self._mirror.state if document is None else document), **self._release.state})
-        if old is not None and old != new:
-            logger.info("configuration %s: version %d is in force%s", self._key, version, " (staged)" if staged else "")
-            self._callbacks.tell(old, new)
+            self._cache.save(state)
+        if old is not None and old.model != new.model:
+            suffix = " (staged)" if staged else ""
+            logger.info("configuration %s: version %d is in force%s", self._key, new.version, suffix)
+            self._callbacks.tell(old.model, new.model)
 
-    def _look_for_mistakes(self) -> None:
+    def _log_mistakes(self, new: Usable[Model], old: Usable[Model] | None) -> None:
         """Log what is valid, and probably not meant."""
-        if self._applied and self._applied.get(b"", b"-").strip() == b"":
+        if new.raw.get(b"", b"-").strip() == b"":
             logger.warning("configuration %s: the document is empty, so every field has its default", self._key)
-        told, self.unknown_fields = self.unknown_fields, {}
-        if self._applied:
-            self.unknown_fields = self._binding.unknown_fields(self._applied)
-        for name, meant in self.unknown_fields.items():
-            if name in told:
-                continue
-            hint = f": did you mean {meant!r}?" if meant else ""
-            logger.warning("configuration %s: %r is no field and has no effect%s", self._key, name, hint)
+        for name, meant in new.unknown_fields.items():
+            if old is None or name not in old.unknown_fields:
+                hint = f": did you mean {meant!r}?" if meant else ""
+                logger.warning("configuration %s: %r is no field and has no effect%s", self._key, name, hint)
+        for guess in new.guesses:
+            if old is None or guess not in old.guesses:
+                logger.warning("configuration %s has an ambiguous value in an untyped field: %s", self._key, guess)
+
+    def _fits(self, schema: Mapping[str, Json]) -> bool:
+        """Return whether a schema accepts the active configuration."""
+        if self._applied is None or not self._applied.raw:
+            return True
+        return not problems(self._binding.plain(self._applied.raw), schema, is_yaml=self._format == "yaml")
 
     def _unchanged(self, version: int) -> Compare:
         """Return the condition that the configuration in force is still this version."""
@@ -337,17 +359,24 @@ class Follower(Openable, Generic[Model]):
             return ModRevision(f"{self._key}/", prefix=True) < version + 1
         return ModRevision(self._key) == version
 
-    def _refuse(self, error: ConfigInvalidError, unchanged: Compare) -> None:
+    def _refuse_document(self, error: ConfigInvalidError) -> None:
+        used = self._applied
+        is_shared = used is not None and not self._is_staged and 0 < used.version <= self._mirror.revision
+        kept = (used.raw, used.version) if used is not None and is_shared else None
+        self._refuse(error, self._unchanged(error.mod_revision), kept)
+
+    def _refuse(self, error: ConfigInvalidError, unchanged: Compare, kept: tuple[Raw, int] | None = None) -> None:
         """Stay with what is in force.
 
         Args:
             error: What is wrong with the new one.
             unchanged: Holds as long as that is stored.
+            kept: What is in force and its version, for processes that start meanwhile.
         """
         self.refused += 1
         self.last_error = error
         if error.mod_revision:
-            self._reports.refuse(error.mod_revision, error.reason, unchanged)
+            self._reports.refuse(error.mod_revision, error.reason, unchanged, kept)
         logger.error("configuration refused: %s; the last good one stays", error)
         for callback in list(self._invalid_callbacks):
             tell(f"configuration {self._key}: an on_invalid callback", callback, error)
@@ -379,7 +408,7 @@ class Follower(Openable, Generic[Model]):
             if self._keeps and not self._mirror.state:
                 self._was_stored = await self._last_good(cached) is not None
             try:
-                self._apply()
+                await self._apply()
             except ConfigInvalidError as error:
                 if not await self._fall_back(cached):
                     if self._mirror.state:
@@ -390,11 +419,13 @@ class Follower(Openable, Generic[Model]):
                             f"`kvctl config rollback {options}{self._key} VERSION` goes back to one."
                         )
                     raise
-                self._refuse(error, self._unchanged(error.mod_revision))
+                self._refuse_document(error)
         except BaseException:
             await shielded(self._stop())
             raise
         self._start_tasks()
+        if self._is_outdated:
+            self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
         return self
 
     async def _start(self, mirror: Mirror, cached: Snapshot | None) -> Snapshot | None:
@@ -414,20 +445,20 @@ class Follower(Openable, Generic[Model]):
     def _start_tasks(self) -> None:
         loop = asyncio.get_running_loop()
         self._callbacks.start()
-        self._tasks = [loop.create_task(run) for run in (self._resync_for_ever(), self._reports.run())]
+        self._tasks = [loop.create_task(run) for run in (self._resync_for_ever(), self._reports.run(self._fits))]
 
     async def close(self) -> None:
         """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
-        if self._timer is not None:
-            self._timer.cancel()
+        for pending in (self._timer, self._applying):
+            if pending is not None:
+                pending.cancel()
         await shielded(self._stop())
 
     async def _stop(self) -> None:
         await self._release.close()
         await self._mirror.close()
         tasks, self._tasks = self._tasks, []
-        if self._catching_up is not None:
-            tasks.append(self._catching_up)
+        tasks += [task for task in (self._catching_up, self._applying) if task is not None]
         for task in tasks:
             task.cancel()
         await self._callbacks.close()

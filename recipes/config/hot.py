@@ -11,7 +11,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Generic, Literal
 
+from kvserver.errors import Code
 from recipes._base.functions import ask, check_function
+from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.binding import Binding, Model
@@ -20,7 +22,7 @@ from recipes.config.document import DocumentFormat, format_of
 from recipes.config.fields import check_field
 from recipes.config.follower import Follower, newest_revision
 from recipes.config.store import ConfigStore
-from recipes.errors import ConfigConflictError, ConfigInvalidError
+from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
 RESYNC_SECONDS = 300.0
 """How often everything is read anew, as a belt to the watch's braces."""
@@ -46,7 +48,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         debounce_max: Seconds after which a burst is applied though it goes on.
         resync: Seconds between full readings, give or take a half, so that instances do not read at the same time.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` refuses what
-            this program would refuse.
+            this program would refuse. The schema of a model with more fields is kept.
         on_deleted: What is in force when the configuration is deleted. ``"default"``: the default, with a warning in
             the log. ``"keep"``: the last good one, with the reason in ``last_error``; a process that starts then takes
             it from the history or the cache. Without a default, a running process always keeps it.
@@ -203,6 +205,9 @@ class HotConfig(Follower[Model], Generic[Model]):
     ) -> int:
         """Validate and store a configuration, with an entry in its history; return its version.
 
+        Stored fields that the model does not know are kept, since another version of the program may use them. Values
+        that this process took from its environment are not written.
+
         Args:
             value: The new configuration.
             why: The reason, for the history.
@@ -212,11 +217,10 @@ class HotConfig(Follower[Model], Generic[Model]):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
+            ConfigInvalidError: it does not fit the model, or a field would be dropped or read back changed.
             ConfigConflictError: somebody else stored another version meanwhile, or this instance uses a staged release.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """
-        document = self._binding.write(value)
         if expect_version is None:
             if self._is_staged:
                 raise ConfigConflictError(
@@ -226,6 +230,7 @@ class HotConfig(Follower[Model], Generic[Model]):
             newest = newest_revision(self._mirror.state)
             is_refused = self.last_error is not None and self.last_error.mod_revision == newest
             expect_version = newest if is_refused else self._version
+        document = await self._document(value, timeout)
         return await self.store.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout)
 
     async def stage(
@@ -252,8 +257,21 @@ class HotConfig(Follower[Model], Generic[Model]):
             ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
             ConfigConflictError: somebody else staged another one meanwhile.
         """
-        document = self._binding.write(value)
+        document = await self._document(value, timeout)
         return await self.store.stage(document, percent=percent, labels=labels, why=why, who=who, timeout=timeout)
+
+    async def _document(self, value: Model, timeout: float | timedelta | None) -> str:
+        """Return the document that replaces the stored one."""
+        head = await self.store._read(timeout)
+        try:
+            schema = await self.store.schema(timeout=timeout)
+        except ConfigInvalidError:
+            schema = None
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            schema = None
+        return await call_user_code(self._binding.write, value, self.store._raw_of(head), schema)
 
     def __repr__(self) -> str:
         return f"HotConfig({self._key!r}, version={self._version})"

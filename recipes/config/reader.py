@@ -220,7 +220,7 @@ class ConfigReader:
         if schema is None:
             return SchemaReport(False, (), {}, repeated)
         unknown = {".".join(path): meant for path, meant in unknown_fields(plain, schema).items()}
-        return SchemaReport(True, tuple(problems(plain, schema)), unknown, repeated)
+        return SchemaReport(True, tuple(problems(plain, schema, is_yaml=self._format == "yaml")), unknown, repeated)
 
     async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return which instances refused the version in force or the staged release, and why."""
@@ -315,9 +315,12 @@ class ConfigReader:
                 f"{item.key} is no staged release ({error}): somebody else wrote it; delete the key", reason=str(error)
             ) from None
 
+    def _raw_of(self, head: Head) -> dict[bytes, bytes]:
+        return {item.raw_key[len(self._head) :]: item.value for item in head.items}
+
     def _unrecorded(self, head: Head) -> ConfigVersion:
         """Return the version in force as one that somebody put."""
-        raw = {item.raw_key[len(self._head) :]: item.value for item in head.items}
+        raw = self._raw_of(head)
         if self._format is None:
             document = write_document(dict(nest(raw)), "json")
         else:

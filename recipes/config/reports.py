@@ -1,14 +1,14 @@
 """What a program says about its configuration to its editors: the schema of its model, and versions that it refused.
 
 Both are keys beside the configuration. A refusal is written only while the refused version is in force, and every
-change of the configuration removes them all. So there are at most as many as there are instances, and none about an old
-version.
+change of the configuration removes them all. A plain put does not, so their number is bounded too.
 
 A program that may only read its configuration goes on without telling.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -18,19 +18,41 @@ from functools import partial
 import orjson
 
 from recipes._base.lifecycle import Condition
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
-from recipes.client.txn import Compare, Put
+from recipes.client.keys import to_bytes, to_text
+from recipes.client.retry import Retry
+from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import Json, KeyValue
-from recipes.config.schema import schema_key
-from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownError, UnavailableError
+from recipes.config.document import Raw
+from recipes.config.merging import merged_schema
+from recipes.config.schema import field_paths, schema_key
+from recipes.errors import ClientError
 
 logger = logging.getLogger(__name__)
+
+REFUSALS_MAX = 1000
+"""Refusals that are kept for a configuration; each new one deletes a few of the oldest beyond."""
+
+_TRIMMED_AT_ONCE = 5
 
 
 def refusals_prefix(key: str) -> str:
     """Return what the keys of a configuration's refusals begin with; the instance's name follows."""
     return f"{key}@refused/"
+
+
+def last_good_key(key: str) -> str:
+    """Return the key of the version that running processes kept. It is deleted together with the refusals."""
+    return f"{refusals_prefix(key)}@last-good"
+
+
+def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:
+    """Return the configuration and its version at :func:`last_good_key`; None if the key holds none."""
+    try:
+        record = json.loads(item.value) if item is not None else {}
+        return {to_bytes(name): to_bytes(value) for name, value in record["keys"].items()}, int(record["kept"])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,56 +96,76 @@ class Reports:
         schema: The schema of the program's model; None to leave the stored one alone.
     """
 
-    def __init__(self, client: Client, key: str, instance: str, schema: Mapping[str, Json] | None) -> None:
+    def __init__(self, client: Client, key: str, instance: str, schema: dict[str, Json] | None) -> None:
         self._client = client
         self._key = key
         self._instance = instance
         self._schema = schema
-        self._refused: tuple[ConfigRefusal, Compare] | None = None
+        self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
         self._condition = Condition()
 
-    def refuse(self, version: int, reason: str, unchanged: Compare) -> None:
+    def refuse(self, version: int, reason: str, unchanged: Compare, kept: tuple[Raw, int] | None) -> None:
         """Have it told that this instance refused a version.
 
         Args:
             version: The refused version.
             reason: What is wrong.
             unchanged: Holds as long as that version is there.
+            kept: The configuration that this instance uses instead and its version, if others should start with it.
         """
-        self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC)), unchanged
+        self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC)), unchanged, kept
         self._condition.notify_all()
 
-    async def run(self) -> None:
-        """Tell, for ever."""
+    async def run(self, fits: Callable[[Mapping[str, Json]], bool]) -> None:
+        """Report until cancelled.
+
+        Args:
+            fits: Returns whether a schema accepts the configuration that this instance uses.
+        """
         if self._schema is not None:
-            await self._persist(lambda: self._store_schema(dict(self._schema or {})))
+            await self._persist(partial(self._store_schema, self._schema, fits))
         while True:
             while self._refused is None:
                 await self._condition.wait()
-            (refusal, unchanged), self._refused = self._refused, None
+            (refusal, unchanged, kept), self._refused = self._refused, None
+            if kept is not None:
+                await self._persist(partial(self._store_last_good, *kept, unchanged))
             await self._persist(partial(self._store_refusal, refusal, unchanged))
 
     async def _persist(self, step: Callable[[], Awaitable[None]]) -> None:
-        """Try until the servers answer, whatever the answer."""
-        backoff = Backoff()
-        while True:
-            try:
-                return await step()
-            except (UnavailableError, DeadlineExceededError, OutcomeUnknownError):
-                await backoff.pause()
-            except ClientError as error:
-                logger.info("configuration %s: its editors are not told: %s", self._key, error)
-                return None
-            except RuntimeError:
-                if not self._client._core.channel.closed:
-                    raise
-                return None  # the program ends
+        """Retry through outages and a full store; give up on a permanent error."""
+        try:
+            await Retry(logger, f"configuration {self._key}").call(step)
+        except ClientError as error:
+            logger.info("configuration %s: its editors are not told: %s", self._key, error)
+        except RuntimeError:
+            if not self._client._core.channel.closed:  # else the program ends
+                raise
 
-    async def _store_schema(self, schema: dict[str, Json]) -> None:
-        text = orjson.dumps(schema, option=orjson.OPT_INDENT_2)
-        stored = await self._client.get(schema_key(self._key))
-        if stored is None or stored.value != text:
-            await self._client.put(schema_key(self._key), text)
+    async def _store_schema(self, own: dict[str, Json], fits: Callable[[Mapping[str, Json]], bool]) -> None:
+        key = schema_key(self._key)
+        while True:
+            item = await self._client.get(key)
+            schema = _schema_to_store(own, item, fits)
+            text = orjson.dumps(schema, option=orjson.OPT_INDENT_2)
+            if schema is None or (item is not None and item.value == text):
+                return
+            if await self._client.txn(when=[_is_still(key, item)], then=[Put(key, text)]):
+                return
+
+    async def _store_last_good(self, raw: Raw, version: int, unchanged: Compare) -> None:
+        key = last_good_key(self._key)
+        record = {"kept": version, "keys": {to_text(name): to_text(value) for name, value in raw.items()}}
+        while True:
+            item = await self._client.get(key)
+            stored = read_last_good(item)
+            if stored is not None and stored[1] >= version:
+                return
+            result = await self._client.txn(
+                when=[unchanged, _is_still(key, item)], then=[Put(key, json.dumps(record))], otherwise=[Get(key)]
+            )
+            if result or result.range(0).first == item:  # written, or the refused version is gone
+                return
 
     async def _store_refusal(self, refusal: ConfigRefusal, unchanged: Compare) -> None:
         record = {
@@ -131,5 +173,33 @@ class Reports:
             "reason": refusal.reason,
             "when": refusal.when.isoformat(timespec="seconds"),
         }
-        key = refusals_prefix(self._key) + refusal.instance
-        await self._client.txn(when=[unchanged], then=[Put(key, orjson.dumps(record))])
+        prefix = refusals_prefix(self._key)
+        key = prefix + refusal.instance
+        oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIMMED_AT_ONCE, keys_only=True)
+        others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
+        surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
+        await self._client.txn(when=[unchanged], then=[Put(key, orjson.dumps(record)), *map(Delete, surplus)])
+
+
+def _is_still(key: str, item: KeyValue | None) -> Compare:
+    return ModRevision(key) == (0 if item is None else item.mod_revision)
+
+
+def _schema_to_store(
+    own: dict[str, Json], item: KeyValue | None, fits: Callable[[Mapping[str, Json]], bool]
+) -> dict[str, Json] | None:
+    """Return the schema that replaces the stored one; None to keep that.
+
+    A model that only lacks fields is taken for the older one. It may also be a newer one that retired them: its schema
+    is stored as soon as the stored one no longer accepts the configuration in use.
+    """
+    try:
+        stored = orjson.loads(item.value) if item is not None else None
+    except ValueError:
+        stored = None
+    if not isinstance(stored, dict):
+        return own
+    ours, theirs = field_paths(own).keys(), field_paths(stored).keys()
+    if theirs <= ours:
+        return own
+    return None if ours < theirs and fits(stored) else merged_schema(own, stored)

@@ -10,13 +10,15 @@ Also here: fields that the model does not have, which are mostly typing errors, 
 from __future__ import annotations
 
 import difflib
+import json
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from datetime import date
 
 from recipes.client.types import Json
-from recipes.config.syntax import Sexagesimal
+from recipes.config.syntax import Ambiguous
 
 Schema = Mapping[str, Json]
 
@@ -49,7 +51,7 @@ def schema_key(key: str) -> str:
     return f"{key}@schema"
 
 
-def without_values(schema: Schema) -> dict[str, Json]:
+def without_values(schema: Schema, rules: tuple[str, ...] = ("default", "examples")) -> dict[str, Json]:
     """Return a schema without defaults and examples: a default may be a secret out of the program's environment.
 
     >>> without_values({"properties": {"default": {"type": "string", "default": "s3cret", "writeOnly": True}}})
@@ -58,26 +60,30 @@ def without_values(schema: Schema) -> dict[str, Json]:
     bare: dict[str, Json] = {}
     for rule, value in schema.items():
         if rule in ("properties", "$defs") and isinstance(value, dict):
-            bare[rule] = {name: without_values(_object(inner)) for name, inner in value.items()}
-        elif rule not in ("default", "examples"):
-            bare[rule] = _bare(value)
+            bare[rule] = {name: without_values(_object(inner), rules) for name, inner in value.items()}
+        elif rule not in rules:
+            bare[rule] = _bare(value, rules)
     return bare
 
 
-def _bare(value: Json) -> Json:
+def _bare(value: Json, rules: tuple[str, ...]) -> Json:
     if isinstance(value, dict):
-        return without_values(value)
-    return [_bare(item) for item in value] if isinstance(value, list) else value
+        return without_values(value, rules)
+    return [_bare(item, rules) for item in value] if isinstance(value, list) else value
 
 
-def problems(document: Json, schema: Schema) -> list[str]:
+def problems(document: Json, schema: Schema, *, is_yaml: bool = False) -> list[str]:
     """Return what a program with this schema would refuse, each with its place.
 
     >>> schema = {"properties": {"size": {"type": "integer", "minimum": 1}}, "required": ["size"], "type": "object"}
     >>> problems({"size": 0}, schema), problems({}, schema), problems({"size": "3"}, schema)
     (['size: should be at least 1'], ['size: is missing'], [])
     """
-    return list(_Check(schema).visit(as_meant(document, schema), schema, ()))
+    try:
+        meant = as_meant(document, schema) if is_yaml else document
+    except ValueError as error:
+        return [str(error)]
+    return list(_Check(schema).visit(meant, schema, ()))
 
 
 def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]:
@@ -89,9 +95,27 @@ def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]
     return dict(_Check(schema).unknown(document, schema, ()))
 
 
-def as_meant(document: Json, schema: Schema) -> Json:
-    """Return a document in which YAML's ``22:30`` is a number where a number or a duration is wanted, else a text."""
-    return _Check(schema).as_meant(document, schema)
+def field_paths(schema: Schema) -> dict[tuple[str, ...], Schema]:
+    """Return the rules of every field by its path; ``*`` stands for the items of a list or dictionary.
+
+    >>> list(field_paths({"properties": {"db": {"items": {"properties": {"host": {}}}}}}))
+    [('db',), ('db', '*', 'host')]
+    """
+    return dict(_Check(schema).paths(schema, (), ()))
+
+
+def as_meant(document: Json, schema: Schema, guesses: list[str] | None = None) -> Json:
+    """Return a YAML document in which each unquoted scalar has the type that its field wants.
+
+    Args:
+        document: The parsed document.
+        schema: The model's schema.
+        guesses: Collects a note for each ``no`` or ``1.10`` that was converted although its field has no type.
+
+    Raises:
+        ValueError: a number has a leading zero, so YAML 1.1 and 1.2 disagree about its value.
+    """
+    return _Check(schema).as_meant(document, schema, (), [] if guesses is None else guesses)
 
 
 class _Check:
@@ -176,17 +200,33 @@ class _Check:
                 names = [name for one in objects for name in _object(one["properties"])]
                 yield (*path, name), next(iter(difflib.get_close_matches(name, names, 1)), "")
 
-    def as_meant(self, value: Json, schema: object) -> Json:
-        """Return a value with each :class:`~recipes.config.syntax.Sexagesimal` in it decided."""
+    def paths(
+        self, schema: object, path: tuple[str, ...], inside: tuple[Schema, ...]
+    ) -> Iterator[tuple[tuple[str, ...], Schema]]:
+        """Yield the fields below a schema; those of a recursive model once."""
+        for rules in self._choices(schema, 0):
+            if not rules or any(rules is outer for outer in inside):
+                continue
+            for name, inner in _object(rules.get("properties")).items():
+                yield (*path, name), _object(inner)
+                yield from self.paths(inner, (*path, name), (*inside, rules))
+            for inner in (rules.get("items"), rules.get("additionalProperties"), *_list(rules.get("prefixItems"))):
+                yield from self.paths(inner, (*path, "*"), (*inside, rules))
+
+    def as_meant(self, value: Json, schema: object, path: tuple[str, ...], guesses: list[str]) -> Json:
+        """Return a value with each unquoted scalar in it decided."""
         choices = list(self._choices(schema, 0))
-        if isinstance(value, Sexagesimal):
-            kinds = {str(choice.get("format", choice.get("type"))) for choice in choices}
-            return value.number if kinds & {"integer", "number", "duration"} and "time" not in kinds else str(value)
         if isinstance(value, dict):
-            return {name: self.as_meant(inner, _part(choices, name)) for name, inner in value.items()}
+            return {
+                name: self.as_meant(inner, _part(choices, name), (*path, name), guesses)
+                for name, inner in value.items()
+            }
         if isinstance(value, list):
-            return [self.as_meant(item, _part(choices, place)) for place, item in enumerate(value)]
-        return value
+            return [
+                self.as_meant(item, _part(choices, place), (*path, str(place)), guesses)
+                for place, item in enumerate(value)
+            ]
+        return _scalar_as_meant(value, choices, _place(path), guesses)
 
     def _choices(self, schema: object, depth: int) -> Iterator[Schema]:
         rules = self._resolved(schema)
@@ -196,6 +236,41 @@ class _Check:
         elif depth < DEPTH_MAX:
             for choice in inner:
                 yield from self._choices(choice, depth + 1)
+
+
+def _scalar_as_meant(scalar: Json, choices: list[Schema], place: str, guesses: list[str]) -> Json:
+    """Return a scalar as text or converted, whichever the field's types allow."""
+    kinds = {kind for choice in choices for kind in _kinds(choice)} - {"null", "object", "array"}
+    if not isinstance(scalar, Ambiguous):
+        return json.dumps(scalar) if kinds == {"string"} and type(scalar) in (int, float) else scalar
+    text, value = str(scalar), scalar.value
+    if not kinds:
+        untyped = scalar.untyped()
+        if isinstance(untyped, bool) or re.fullmatch(r"\d+\.\d+0", text):
+            guesses.append(f"{place}: {text} is read as {json.dumps(untyped)}; write that, or quote it if it is text")
+        return untyped
+    if any(text in _list(choice.get("enum")) or text == choice.get("const") for choice in choices):
+        return text
+    if isinstance(value, date):
+        return value.isoformat() if kinds & {"date", "date-time"} else text
+    if isinstance(value, bool):
+        return value if "boolean" in kinds else text
+    if not kinds & {"integer", "number", "duration", "date-time"} or "time" in kinds:
+        return text
+    if scalar.is_octal:
+        plain = int(text.replace("_", ""))
+        raise ValueError(f"{place}: {text} is {value} in YAML 1.1 and {plain} in YAML 1.2: write {value} or {plain}")
+    return value
+
+
+def _kinds(rules: Schema) -> list[str]:
+    """Return the JSON types that a schema allows; for times and durations their format instead."""
+    if rules.get("format") in ("time", "date", "date-time", "duration"):
+        return [str(rules["format"])]
+    if "type" in rules:
+        return [str(rules["type"])]
+    names = {bool: "boolean", int: "integer", float: "number", str: "string"}
+    return [names.get(type(allowed), "null") for allowed in _list(rules.get("enum"))]
 
 
 def _part(choices: list[Schema], name: str | int) -> Schema:

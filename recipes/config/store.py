@@ -20,9 +20,10 @@ from datetime import UTC, datetime, timedelta
 from kvserver.textfile import decode_text
 from recipes._base.arguments import author
 from recipes._base.models import Storable, to_value
+from recipes.client.background import call_user_code
 from recipes.client.safe_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
-from recipes.config.binding import raw_of
+from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document
 from recipes.config.reader import MARK, ConfigReader, Head
 from recipes.config.records import (
@@ -89,7 +90,8 @@ class ConfigStore(ConfigReader):
             ConfigConflictError: another version is in force.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """
-        return await self._change(Action.PUBLISH, self._text(document), 0, why, who, expect_version, timeout)
+        text = await call_user_code(self._text, document)
+        return await self._change(Action.PUBLISH, text, 0, why, who, expect_version, timeout)
 
     async def rollback(
         self,
@@ -172,6 +174,8 @@ class ConfigStore(ConfigReader):
     def _text(self, document: Storable) -> str:
         if isinstance(document, str):
             return document
+        if is_settings(type(document)):  # without what came from the environment
+            return Binding(self.key, type(document), self._format).write(document)
         try:
             if isinstance(document, bytes):
                 return decode_text(document)
@@ -230,7 +234,7 @@ class ConfigStore(ConfigReader):
             ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
         """
         audience = Audience(percent, dict(labels or {}))
-        document = self._text(document).removeprefix(MARK)
+        document = (await call_user_code(self._text, document)).removeprefix(MARK)
         self._raw(document)
         head = await self._read(timeout)
         entry = self._entry(Action.STAGE, document, 0, f"for {audience}" + (f": {why}" if why else ""), who, head)

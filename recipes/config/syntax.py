@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import date
 from typing import Self
 
 import yaml
@@ -31,40 +32,56 @@ def json_mistake(text: str) -> str:
     return ""
 
 
-class Sexagesimal(str):
-    """Digits with colons and without quotes, such as ``22:30``: mostly a time of day, but a number to YAML 1.1.
+class Ambiguous(str):
+    """An unquoted YAML scalar that YAML 1.1 would convert, losing how it was written.
+
+    Examples are ``no``, ``010``, ``1_000``, ``1.10``, ``22:30`` and timestamps. It stays text until the field's type
+    decides (:func:`recipes.config.schema.as_meant`).
 
     Attributes:
-        number: The digits read in base 60.
+        value: What YAML 1.1 makes of it.
+        tag: Its YAML tag.
     """
 
-    number: float
+    value: bool | float | date
+    tag: str
 
     @classmethod
-    def of(cls, text: str, number: float) -> Self:
-        """Return the text together with its number."""
-        made = cls(text)
-        made.number = number
+    def of(cls, node: yaml.ScalarNode, value: bool | float | date) -> Self:
+        """Return a node's text together with its value."""
+        made = cls(node.value)
+        made.value, made.tag = value, node.tag
         return made
+
+    @property
+    def is_octal(self) -> bool:
+        """Whether a leading zero makes it another number in YAML 1.1 than in YAML 1.2, as in ``010``."""
+        return re.fullmatch(r"[-+]?0[0-7_]+", self) is not None and self.value != int(self.replace("_", ""))
+
+    def untyped(self) -> bool | float | str:
+        """Return its value for a field without a type: zero-padded digits, times and dates stay text."""
+        if isinstance(self.value, date) or re.search(r":|^[-+]?0[0-9_]+$", self):
+            return str(self)
+        return self.value
 
 
 class Loader(yaml.SafeLoader):
-    """Reads YAML, and leaves it to the model whether ``22:30`` is a number."""
+    """Reads YAML, and leaves :class:`Ambiguous` scalars to the model."""
 
 
 class Dumper(yaml.SafeDumper):
     """Writes what :class:`Loader` has read as it stood there."""
 
 
-def _read_number(loader: Loader, node: yaml.ScalarNode) -> float | str:
-    number: float = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)
-    return Sexagesimal.of(node.value, number) if ":" in node.value else number
+def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
+    try:
+        value = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)
+    except (ValueError, KeyError):  # it only looks like one, as 2026-02-30 and 0x_ do
+        return node.value
+    is_plain = not isinstance(value, date) and node.value.lower() == str(value).lower()
+    return value if is_plain else Ambiguous.of(node, value)
 
 
-def _write_number(dumper: Dumper, value: Sexagesimal) -> yaml.ScalarNode:
-    return dumper.represent_scalar(f"tag:yaml.org,2002:{type(value.number).__name__}", str(value))
-
-
-Loader.add_constructor("tag:yaml.org,2002:int", _read_number)
-Loader.add_constructor("tag:yaml.org,2002:float", _read_number)
-Dumper.add_representer(Sexagesimal, _write_number)
+for _kind in ("bool", "int", "float", "timestamp"):
+    Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _read_scalar)
+Dumper.add_representer(Ambiguous, lambda dumper, scalar: dumper.represent_scalar(scalar.tag, str(scalar)))

@@ -42,7 +42,7 @@ class HotConfig(Follower[Model], Generic[Model]):
         debounce_max: Seconds after which a burst is applied though it goes on.
         resync: Seconds between full readings, give or take a half, so that instances do not read at the same time.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` refuses what
-            this program would refuse.
+            this program would refuse. The schema of a model with more fields is kept.
         on_deleted: What is in force when the configuration is deleted. ``"default"``: the default, with a warning in
             the log. ``"keep"``: the last good one, with the reason in ``last_error``; a process that starts then takes
             it from the history or the cache. Without a default, a running process always keeps it.
@@ -174,6 +174,9 @@ class HotConfig(Follower[Model], Generic[Model]):
     ) -> int:
         """Validate and store a configuration, with an entry in its history; return its version.
 
+        Stored fields that the model does not know are kept, since another version of the program may use them. Values
+        that this process took from its environment are not written.
+
         Args:
             value: The new configuration.
             why: The reason, for the history.
@@ -183,7 +186,7 @@ class HotConfig(Follower[Model], Generic[Model]):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
+            ConfigInvalidError: it does not fit the model, or a field would be dropped or read back changed.
             ConfigConflictError: somebody else stored another version meanwhile, or this instance uses a staged release.
             OutcomeUnknownError: the time passed, and it may or may not have been stored.
         """

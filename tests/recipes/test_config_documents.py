@@ -106,3 +106,15 @@ async def test_a_file_whose_name_speaks_of_another_format_than_the_key(
 async def test_characters_of_word_processors_are_named(kvctl: Kvctl) -> None:
     told = await kvctl("config", "publish", "c", stdin="{\n\u201cpool_size\u201d: 7}", code=1)
     assert "line 2 has a curly quotation mark" in told
+
+
+async def test_variables_get_yaml_scalars_as_written(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c.yaml", "a: no\nb: 1.10\nc: {d: 010, e: [1, 0.50]}\nf: True\ng: 2026-03-01T10:00:00Z\nh: null\n")
+    assert (await kvctl("env", "c.yaml")).replace("export ", "").splitlines() == [
+        "a=no",
+        "b=1.10",
+        "c_d=010",
+        "c_e='[1, 0.5]'",
+        "f=true",
+        "g=2026-03-01T10:00:00Z",
+    ]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from datetime import time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from pydantic import BaseModel, Field, create_model
@@ -52,19 +52,57 @@ def test_what_only_changes_its_type_is_published(value: Any) -> None:
         (str, "8022:22", "8022:22"),
         (tuple[int, time], "[1:30, 10:30]", (90, time(10, 30))),
         (timedelta, "10:30", timedelta(minutes=10, seconds=30)),
+        (list[str], "[010, no, 1_000, 1.10, 1.9, 7, 0x1F]", ["010", "no", "1_000", "1.10", "1.9", "7", "0x1F"]),
+        (str | None, "2026-03-01T10:00:00Z", "2026-03-01T10:00:00Z"),
+        (str, "2026-02-30", "2026-02-30"),
+        (Literal["no", "se"], "no", "no"),
+        (Literal["off", False], "off", "off"),
+        (Literal["auto", False], "off", False),
+        (list[bool], "[no, On, True]", [False, True, True]),
+        (list[int], "[1_000, 0x1F, 007, 08, +1]", [1000, 31, 7, 8, 1]),
+        (list[float], "[1.10, .5, 1.0e+3]", [1.1, 0.5, 1000.0]),
+        (date, "2026-03-01", date(2026, 3, 1)),
+        (datetime, "2026-3-1 10:00:00 Z", datetime(2026, 3, 1, 10, tzinfo=UTC)),
+        (dict[str, int], "{no: 1, on: 2, 010: 3, 1.10: 4}", {"no": 1, "on": 2, "010": 3, "1.10": 4}),
+        (Any, "[010, no, 1_000, 0.50]", ["010", False, 1000, 0.5]),
     ],
 )
-def test_the_model_says_what_digits_with_colons_are(kind: Any, written: str, meant: object) -> None:
+def test_the_model_says_what_an_unquoted_yaml_scalar_is(kind: Any, written: str, meant: object) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     plain = read_document(f"at: {written}", "yaml")
-    assert problems(plain, binding.schema()) == []
+    assert problems(plain, binding.schema(), is_yaml=True) == []
     for document in (f"at: {written}", write_document(plain, "yaml")):
         assert binding.read({b"": document.encode()}).at == meant
 
 
+@pytest.mark.parametrize(
+    ("kind", "written", "said"),
+    [
+        (int, "010", "at: 010 is 8 in YAML 1.1 and 10 in YAML 1.2: write 8 or 10"),
+        (list[float | None], "[1, -0644]", "at.1: -0644 is -420 in YAML 1.1 and -644"),
+        (int, "no", "at: "),
+    ],
+)
+def test_a_guess_about_a_number_is_refused_by_programs_and_beforehand(kind: Any, written: str, said: str) -> None:
+    binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
+    assert said in problems(read_document(f"at: {written}", "yaml"), binding.schema(), is_yaml=True)[0]
+    with pytest.raises(ConfigInvalidError, match=said):
+        binding.read({b"": f"at: {written}".encode()})
+
+
+@pytest.mark.asyncio
+async def test_a_guess_in_an_untyped_field_is_logged(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    await kv.put("app.yaml", "at: {country: no, version: 1.10, size: 1_000, debug: true}")
+    async with HotConfig(kv, "app.yaml", model=create_model("App", at=(dict[str, Any], ...))):
+        assert [record.getMessage().partition("field: ")[2].partition(";")[0] for record in caplog.records] == [
+            "at.country: no is read as false",
+            "at.version: 1.10 is read as 1.1",
+        ]
+
+
 def test_an_hour_of_one_digit_is_refused_by_programs_and_beforehand() -> None:
     binding = Binding("app", create_model("App", at=(time, ...)), "yaml")
-    assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema())[0]
+    assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema(), is_yaml=True)[0]
     with pytest.raises(ConfigInvalidError, match="at: "):
         binding.read({b"": b"at: 9:30"})
 

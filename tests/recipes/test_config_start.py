@@ -12,6 +12,7 @@ from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, HotCon
 from recipes._parts import mirror
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -41,6 +42,26 @@ async def test_a_program_starts_with_the_newest_valid_version_of_the_history(kv:
         assert config.last_error is None
 
 
+@pytest.mark.parametrize("tree", [False, True])
+@pytest.mark.parametrize("compacted", [False, True])
+async def test_a_new_process_agrees_with_running_ones_after_plain_puts(kv: Client, tree: bool, compacted: bool) -> None:
+    async def put(size: int) -> int:
+        return (await (kv.put("c/pool_size", str(size)) if tree else kv.put("c", {"pool_size": size}))).revision
+
+    await ConfigStore(kv, "c", tree=tree).publish('{"pool_size": 1}')
+    good = await put(2)
+    async with HotConfig(kv, "c", model=Settings, tree=tree) as running:
+        if not compacted:
+            await running.close()  # as one that may only read, it leaves no copy
+        await put(0)
+        bad = await put(-1)
+        if compacted:
+            await eventually(running.store.refusals)
+            await kv.compact(bad)
+        async with HotConfig(kv, "c", model=Settings, tree=tree) as new:
+            assert (new.current.pool_size, new.version) == (running.current.pool_size, running.version) == (2, good)
+
+
 async def test_a_cache_that_is_newer_than_the_history_wins(kv: Client, tmp_path: Path) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
@@ -48,7 +69,7 @@ async def test_a_cache_that_is_newer_than_the_history_wins(kv: Client, tmp_path:
     cache = tmp_path / "c.json"
     async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
         assert config.current.pool_size == 2
-    await kv.put("c", "{")
+    await kv.compact((await kv.put("c", "{")).revision)
     async with HotConfig(kv, "c", model=Settings) as config:
         assert config.current.pool_size == 1
     for _ in range(2):  # what it fell back to is kept for the next start

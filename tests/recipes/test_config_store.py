@@ -15,6 +15,7 @@ from recipes.config import reader
 from recipes.config import store as store_module
 from recipes.config.document import read_document, write_document
 from recipes.config.records import Action
+from recipes.config.schema import as_meant
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect
 
@@ -323,4 +324,4 @@ async def test_a_promotion_during_an_outage_is_caught_up_with(
 async def test_documents_survive_the_round_trip() -> None:
     plain = {"a": [1, 2.5, True, "x"], "b": {"c d": {"e": "\\"}, "f": [{"g": 1}]}, "h": 1e300}
     for format in ("json", "yaml", "toml"):
-        assert read_document(write_document(plain, format), format) == plain  # type: ignore[arg-type]
+        assert as_meant(read_document(write_document(plain, format), format), {}) == plain  # type: ignore[arg-type]

@@ -6,10 +6,11 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from datetime import date
-from typing import Any
+from enum import Enum
+from typing import Any, Generic, Literal, TypeVar
 
 import pytest
-from pydantic import BaseModel, Field, RootModel, SecretStr, computed_field
+from pydantic import BaseModel, Field, RootModel, SecretStr, computed_field, create_model
 
 from recipes import STM, Client, ConfigStore, Topic, Transaction
 from recipes._base.models import parse_model, to_value
@@ -75,6 +76,58 @@ def test_what_would_be_lost_is_refused(value: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said) as refusal:
         to_value(value)
     assert "s3cret" not in str(refusal.value)
+
+
+class Delete(BaseModel, frozen=True):
+    account: int
+
+
+class Archive(BaseModel, frozen=True):
+    account: int
+
+
+class SoftDelete(Delete):
+    pass
+
+
+@dataclass
+class Parcel:
+    to: str
+    day: date
+
+
+Door, Shop = Enum("Door", {"OPEN": 1}), Enum("Shop", {"OPEN": 1})
+
+
+@pytest.mark.parametrize(
+    ("kind", "action", "said"),
+    [
+        (Delete | Archive, Archive(account=7), r"action \(Archive is read as Delete\)"),
+        (list[Delete | Archive], [Delete(account=1), Archive(account=7)], r"action\.1 \(Archive"),
+        (dict[str, Delete | Archive], {"a": Archive(account=7)}, r"action\.a \(Archive"),
+        (frozenset[Delete | Archive], frozenset({Archive(account=7)}), "Archive is read as Delete"),
+        (Delete, SoftDelete(account=7), "SoftDelete is read as Delete"),
+        (Parcel | Letter, LETTER, "Letter is read as Parcel"),
+        (Door | Shop, Shop.OPEN, "Shop is read as Door"),
+    ],
+)
+def test_what_would_be_read_as_another_class_is_refused(kind: Any, action: object, said: str) -> None:
+    command = create_model("Command", action=(kind, ...))(action=action)
+    for value in (command, [command]):
+        with pytest.raises(ValueError, match=said):
+            to_value(value)
+
+
+def test_classes_that_can_be_told_apart_come_back() -> None:
+    item = TypeVar("item")
+
+    class Box(BaseModel, Generic[item]):
+        kind: Literal["box"] = "box"
+        content: item
+
+    command = create_model("Command", action=(Delete | Box[Any], ...))
+    assert parse_model(to_value(command(action=Box(content=(1,)))), command).action == Box(content=[1])
+    assert parse_model(to_value(command(action=Delete(account=7))), command).action == Delete(account=7)
 
 
 def test_programs_without_models_do_not_load_pydantic() -> None:

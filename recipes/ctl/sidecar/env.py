@@ -11,9 +11,10 @@ import logging
 import shlex
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import pydantic
+from typing_extensions import TypeAliasType
 
 from recipes.client.client import Client
 from recipes.client.retry import Retry
@@ -33,7 +34,13 @@ from recipes.lock import Lock
 
 logger = logging.getLogger(__name__)
 
-Variables = pydantic.RootModel[dict[str, Any]]
+if TYPE_CHECKING:
+    Setting = Any
+else:  # any value, declared as text so that YAML's 1.10 and no reach the program as written
+    _Scalar = Annotated[Any, pydantic.WithJsonSchema({"type": "string"})]
+    Setting = TypeAliasType("Setting", "_Scalar | dict[str, Setting]")
+
+Variables = pydantic.RootModel[dict[str, Setting]]
 
 BURST_WAITS_MAX = 5
 """Changes that go on and on are applied after so many times ``--wait``."""

@@ -78,6 +78,8 @@ def once(store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Once:
         ("key('app', 1) ~ key('app') | default(2) ~ env('NO', 3) ~ env('ZONE')", b"123a"),
         ("(key('app/db/pool') | from_yaml).size | to_yaml", b"3"),
         ("('at: 22:30' | from_yaml).at", b"22:30"),
+        ("('[010, 1.10, 1_000]' | from_yaml) | join(' ')", b"010 1.10 1000"),
+        ("'[no, 1.10, {on: 1}]' | from_yaml | to_json", b'[false, 1.1, {"on": 1}]'),
         ("ls('app') | to_json", '{"name": "café"}'.encode()),
         ("tree('app/') | join(' ')", b"db/pool name"),
     ],

@@ -3,13 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from pydantic import BaseModel, Field, field_serializer, field_validator
 
-from recipes.sync import STM, Cache, Client, Election, Job, Put, Queue, Session, Topic, Txn, Work, WorkJob
+from recipes.sync import (
+    STM,
+    Cache,
+    Client,
+    ConfigStore,
+    Election,
+    HotConfig,
+    Job,
+    Put,
+    Queue,
+    Session,
+    Topic,
+    Txn,
+    Work,
+    WorkJob,
+)
+from tests.support.waiting import until
 
 SECONDS = 30
 
@@ -31,6 +49,11 @@ class Letter(BaseModel):
     def deliverable(cls, to: str) -> str:
         note()
         return to
+
+    @property
+    def address(self) -> str:
+        note()
+        return self.to
 
     @field_serializer("to")
     def written(self, to: str) -> str:
@@ -77,12 +100,27 @@ def through_an_election(client: Client, letter: Letter) -> None:
         leadership.proclaim(letter)
 
 
+def through_a_configuration(client: Client, letter: Letter) -> None:
+    ConfigStore(client, "app").publish(letter)
+    client.put("app", '{"to": "bob", "unknown": 1}')
+    client.put("app", "{")
+    with HotConfig(client, "app", model=Letter) as config:
+        assert config.current.to == "bob"
+        changed = threading.Event()
+        config.on_change("address")(lambda old, new: changed.set())
+        config.publish(letter)
+        assert changed.wait(SECONDS)
+        config.stage(letter.model_copy(update={"to": "eve"}), percent=99.9999)
+        config.wait_for(lambda current: current.to == "eve", timeout=SECONDS)
+
+
 USES: dict[str, Callable[[Client, Letter], object]] = {
     "put": lambda client, letter: client.put("k", letter),
     "txn": lambda client, letter: client.txn(then=[Put("a", letter), Txn(otherwise=[Put("b", [letter])])]),
     "stm": lambda client, letter: STM(client).run(lambda transaction: transaction.put("k", letter)),
     "publish": lambda client, letter: Topic(client, "mail").publish(letter),
     "publish_many": lambda client, letter: Topic(client, "mail").publish_many([letter]),
+    "configuration": through_a_configuration,
     "queue": through_a_queue,
     "pool": through_a_pool,
     "election": through_an_election,
@@ -108,3 +146,35 @@ def test_leases_are_renewed_while_a_condition_blocks(client: Client) -> None:
 
         cache.wait_for(blocks_until_renewed)
         session.check()
+
+
+def test_a_change_during_a_slow_validation_is_applied_after_it(client: Client) -> None:
+    entered, go_on = threading.Semaphore(0), threading.Semaphore(0)
+
+    class Slow(BaseModel):
+        size: int
+
+        @field_validator("size")
+        @classmethod
+        def wait(cls, size: int) -> int:
+            if size % 2:
+                entered.release()
+                assert go_on.acquire(timeout=SECONDS)
+            return size
+
+    def overtake(size: int) -> None:
+        assert entered.acquire(timeout=SECONDS)
+        revision = client.put("app", {"size": size}).revision  # other calls go on meanwhile
+        until(lambda: config._inner._mirror.revision >= revision)
+        go_on.release()
+
+    client.put("app", {"size": 1})
+    config = HotConfig(client, "app", model=Slow)
+    with ThreadPoolExecutor(1) as pool:
+        overtaking = pool.submit(overtake, 2)
+        with config:
+            overtaking.result()
+            config.wait_for(lambda settings: settings.size == 2, timeout=SECONDS)
+            client.put("app", {"size": 3})
+            overtake(4)
+            config.wait_for(lambda settings: settings.size == 4, timeout=SECONDS)

@@ -12,6 +12,7 @@ import logging
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sized
 from copy import copy
+from datetime import date
 from pathlib import Path
 from typing import TypeVar, cast
 from urllib.parse import urlsplit
@@ -22,7 +23,7 @@ import yaml
 from kvserver.inputs import read_file
 from kvserver.textfile import decode_text
 from recipes.client.keys import to_bytes, to_text
-from recipes.config.syntax import Loader
+from recipes.config.syntax import Ambiguous, Loader
 from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.view import Selection
@@ -77,7 +78,7 @@ class FileRenderer:
         )
         self._jinja.filters.update(
             from_json=lambda text: json.loads(decode_text(to_bytes(str(text)))),
-            from_yaml=lambda text: yaml.load(decode_text(to_bytes(str(text))), Loader),
+            from_yaml=lambda text: _untyped(yaml.load(decode_text(to_bytes(str(text))), Loader)),
             to_json=_to_json,
             to_yaml=_to_yaml,
             split_url=lambda text: urlsplit(str(text)),
@@ -187,6 +188,30 @@ def _text_of(path: Path) -> str:
         raise jinja2.TemplateNotFound(path.name, f"{path}: {error.strerror}") from None
     except ValueError as error:
         raise jinja2.TemplateError(f"{path}: {error}") from None
+
+
+class _Decimal(float):
+    """A number that renders as it was written, such as the version ``1.10``."""
+
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def _untyped(parsed: object) -> object:
+    """Return parsed YAML for a template, which has no model to decide what ambiguous scalars are."""
+    if isinstance(parsed, dict):
+        return {str(name) if isinstance(name, str) else name: _untyped(inner) for name, inner in parsed.items()}
+    if isinstance(parsed, list):
+        return [_untyped(item) for item in parsed]
+    if not isinstance(parsed, Ambiguous):
+        return parsed
+    value = parsed.value if isinstance(parsed.value, date) else parsed.untyped()
+    if isinstance(value, float):
+        value = _Decimal(value)
+        value.text = str(parsed)
+    return value
 
 
 def _plain(value: object) -> object:

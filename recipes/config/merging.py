@@ -1,0 +1,102 @@
+"""Edits of plain data that let several versions of a program share one document and one schema."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from recipes.client.types import Json
+from recipes.config.document import Path
+
+
+def with_field(plain: Json, path: Path, source: Json) -> Json:
+    """Return data in which one field is as it is in ``source``: absent if ``source`` does not have it.
+
+    >>> with_field({"db": {"host": "a", "port": 1}}, ("db", "host"), {"db": {"host": "b"}})
+    {'db': {'host': 'b', 'port': 1}}
+    >>> with_field({"db": [{"host": "a", "port": 1}]}, ("db", "0", "host"), None)
+    {'db': [{'port': 1}]}
+    """
+    name, inner = path[0], path[1:]
+    if isinstance(plain, list):
+        return [with_field(item, inner, None) if str(place) == name else item for place, item in enumerate(plain)]
+    if not isinstance(plain, dict):
+        return plain
+    given = source if isinstance(source, dict) else {}
+    if inner:
+        return {**plain, name: with_field(plain[name], inner, given.get(name))} if name in plain else plain
+    if name in given:
+        return {**plain, name: given[name]}
+    return {key: value for key, value in plain.items() if key != name}
+
+
+def carry_over(new: Json, stored: Json, understood: Json, foreign: Collection[Path], path: Path = ()) -> Json:
+    """Return a new document with the fields of the stored one that the model does not know.
+
+    The fields of a group or list item that the new document removes go with it.
+
+    Args:
+        new: The document to publish.
+        stored: The one that it replaces.
+        understood: ``stored`` as the model writes it, to recognise unchanged list items; None if it is invalid.
+        foreign: The paths in ``stored`` of the fields to keep.
+        path: Where the three are in their documents.
+
+    Raises:
+        ValueError: a list item with such a field was edited, or replaced by another: the two look the same.
+
+    >>> carry_over({"limit": 7}, {"limit": 1, "rate": 2}, {"limit": 1}, [("rate",)])
+    {'limit': 7, 'rate': 2}
+    """
+    below = [one for one in foreign if one[: len(path)] == path]
+    if not below:
+        return new
+    if isinstance(new, list) and isinstance(stored, list):
+        known = understood if isinstance(understood, list) and len(understood) == len(stored) else stored
+        return _carry_over_items(new, stored, known, below, path)
+    if not (isinstance(new, dict) and isinstance(stored, dict)):
+        return new
+    merged = dict(new)
+    for name, value in stored.items():
+        if name in new:
+            inner = understood.get(name) if isinstance(understood, dict) else None
+            merged[name] = carry_over(new[name], value, inner, below, (*path, name))
+        elif (*path, name) in below:
+            merged[name] = value
+    return merged
+
+
+def _carry_over_items(
+    new: list[Json], stored: list[Json], understood: list[Json], foreign: Collection[Path], path: Path
+) -> Json:
+    """Match items by content, since their positions may have changed."""
+    unmatched = dict(enumerate(understood))
+    merged: list[Json] = []
+    has_new_item = False
+    for item in new:
+        place = next((place for place, old in unmatched.items() if old == item), None)
+        if place is None:
+            has_new_item = True
+            merged.append(item)
+        else:
+            merged.append(carry_over(item, stored[place], unmatched.pop(place), foreign, (*path, str(place))))
+    lost = [".".join(one) for one in foreign if int(one[len(path)]) in unmatched]
+    if lost and has_new_item:
+        raise ValueError(f"it would drop {', '.join(lost)}, which this model does not know")
+    return merged
+
+
+def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Json]:
+    """Return a model's schema with the fields that only the stored schema has, as optional ones.
+
+    >>> merged_schema({"properties": {"a": {}}}, {"properties": {"b": {}}, "required": ["b"]})
+    {'properties': {'b': {}, 'a': {}}}
+    """
+    merged = dict(own)
+    for section in ("properties", "$defs"):
+        ours, theirs = own.get(section, {}), stored.get(section)
+        if isinstance(ours, dict) and isinstance(theirs, dict):
+            merged[section] = both = theirs | ours
+            for name, definition in ours.items() if section == "$defs" else ():
+                if isinstance(definition, dict) and isinstance(other := theirs.get(name), dict):
+                    both[name] = merged_schema(definition, other)
+    return merged
