@@ -1,6 +1,6 @@
 """A limit on calls a second that holds for many processes together, without a request for each call.
 
-Keys: ``limits/<name>/<process>``, leased, JSON with the calls a second that the process wants.
+Keys: ``limits/<name>/<process>``, leased, JSON with the calls a second that the process wants, and its ``rate``.
 
 Each process computes its share from these keys (:mod:`recipes.ratelimiter.shares`) and keeps to it by its own steady
 clock. Keys are written when a process comes or goes, and when it becomes busy or idle. While the servers are away each
@@ -19,10 +19,10 @@ from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit, number, plain_name, unique_owner, whole_number
 from recipes._base.lifecycle import Condition, Openable
 from recipes._parts.mirror import Change, Mirror
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import SessionState, now
 from recipes.client.forking import keep, tell_after_fork
+from recipes.client.retry import Retry
 from recipes.client.safe_writes import shielded
 from recipes.errors import AcquireTimeoutError, ClientError
 from recipes.ratelimiter.shares import Allowance, Demand, SettledShare, fair_share
@@ -46,7 +46,7 @@ class RateLimiter(Openable):
     Args:
         client: The client; limits are below its namespace.
         name: The limit's name, without slashes.
-        rate: Calls a second of all processes together; the same in each.
+        rate: Calls a second of all processes together. While they disagree, the lowest rate applies, with a warning.
         burst: How many calls all processes together may make at once after a pause; a tenth of a second's by default.
         ttl: Seconds after which the others get the share of a process that died.
 
@@ -77,6 +77,8 @@ class RateLimiter(Openable):
         self._staying: asyncio.Task[None] | None = None
         self._told = ""
         self._wishes: dict[bytes, float] = {}
+        self._rates: dict[bytes, float] = {}
+        self._other_rates: set[float] = set()
         self._joining = asyncio.Lock()
         self._line = asyncio.Lock()
         self._changed = Condition()
@@ -177,49 +179,68 @@ class RateLimiter(Openable):
         key = self._client.namespace + self._key.encode()
         for change in changes:
             if change.new is not None:
-                self._wishes[change.key] = self._wish(change.new)
+                self._wishes[change.key], self._rates[change.key] = self._read(change.new)
             elif change.key != key:
                 self._wishes.pop(change.key, None)
+                self._rates.pop(change.key, None)
             elif not self._closed:
                 # Its session ended. It still counts here: it goes on, and the others count it again in a moment.
                 self._told = ""
                 self._wanting.notify_all()
+        limit = self._agree_on_rate()
         if key in self._wishes:
             self._accrue()
-            self._settled.update(now(), fair_share(self.rate, self._wishes, key))
+            self._settled.update(now(), fair_share(limit, self._wishes, key))
             self._accrue()
             self._changed.notify_all()
+
+    def _agree_on_rate(self) -> float:
+        """Return the lowest rate of all processes; warn when one with another rate appears."""
+        others = set(self._rates.values()) - {self.rate}
+        limit = min({self.rate, *others})
+        if others - self._other_rates:
+            logger.warning(
+                "limit %r has conflicting rates: %g per second here, %s in other processes; using %g",
+                self.name,
+                self.rate,
+                ", ".join(f"{rate:g}" for rate in sorted(others)),
+                limit,
+            )
+        self._other_rates = others
+        return limit
 
     def _keys_failed(self, error: ClientError) -> None:
         if self._mirror is not None:
             level = self._mirror.end_level
             logger.log(level, "%r hears no more of other processes, and keeps its present share: %s", self, error)
 
-    def _wish(self, item: kv_pb2.KeyValue) -> float:
+    def _read(self, item: kv_pb2.KeyValue) -> tuple[float, float]:
+        """Return what a process wants, and the rate that it was given."""
         try:
-            return min(self.rate, max(0.0, float(json.loads(item.value)["wants"])))
-        except (ValueError, KeyError, TypeError) as error:
+            record = json.loads(item.value)
+            rate = number("rate", record.get("rate", self.rate), most=RATE_MAX)
+            return min(self.rate, max(0.0, float(record["wants"]))), rate
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
             logger.warning("%r says nothing of what a process wants, it gets an equal share: %r", item.key, error)
-            return self.rate
+            return self.rate, self.rate
 
     # being there
 
     async def _stay(self) -> None:
         """Keep this process's key there, and true."""
-        backoff = Backoff()
+        retry = Retry(logger, self)
         while True:
             try:
                 await self._tell()
             except ClientError as error:
-                logger.info("%r: %s; going on with the present share", self, error)
-                await backoff.pause()
+                await retry.backoff(error)  # meanwhile the present share applies
                 continue
             except RuntimeError:
                 if not self._client._core.channel.closed:
                     raise
                 logger.warning("%r ended with its client: close it before", self)
                 return
-            backoff.reset()
+            retry.reset()
             if self._demand.is_idle:
                 await self._wanting.wait()
                 continue

@@ -254,3 +254,15 @@ async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypat
         await eventually(lambda: limiter._wishes)
         monkeypatch.setattr("recipes.ratelimiter.now", lambda: now() + 101)
         assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]
+
+
+@pytest.mark.asyncio
+async def test_while_processes_disagree_the_lowest_rate_applies(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    async with RateLimiter(kv, "api", 100) as fast:
+        async with RateLimiter(kv, "api", 2) as slow:
+            await eventually(lambda: (fast.share, slow.share) == pytest.approx((1, 1)))
+        await eventually(lambda: fast.share == pytest.approx(100))
+    assert sorted(caplog.messages) == [
+        "limit 'api' has conflicting rates: 100 per second here, 2 in other processes; using 2",
+        "limit 'api' has conflicting rates: 2 per second here, 100 in other processes; using 2",
+    ]
