@@ -35,7 +35,10 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "counter": ((ALL, "{}"), (ALL, "{}/")),
     "cache": ((READ, "{}/"),),
     "once": ((ALL, "once/{}/"),),
-    "cron": tuple((ALL, pattern) for pattern in ("fires/{}/", "fires.last/{}", "fires.open/{}/", "fires.claims/{}/")),
+    "cron": tuple(
+        (ALL, pattern)
+        for pattern in ("fires/{}/", "fires.last/{}", "fires.open/{}/", "fires.claims/{}/", "fires.workers/{}/")
+    ),
     "queue": ((ALL, "queues/{}/"),),
     "work": tuple((ALL, pattern) for pattern in ("queues/{}/", "queues/{}@", "work/{}/", "work.results/{}/")),
     "topic": (*((ALL, pattern) for pattern in _TOPIC), (ALL, "topics.revived/{}/"), (ALL, "partitions/{}@")),

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from recipes.console.concerns import Concern
 from recipes.console.visit import Visit
 from recipes.console.wording import length, many
+from recipes.cron.missed import MISSED
 from recipes.instance import Status
 from recipes.inventory import figures
 from recipes.inventory.catalog import Catalog, Resource
@@ -127,6 +128,9 @@ def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
             advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
             yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)
     for job in _below(catalog, RecipeKind.TIMETABLE, below):
-        if figures.last_run_failed(job):
+        if [run.state for run in figures.outcomes(job)[-1:]] == [MISSED]:
+            advice = "No process was available in time. Run it yourself if needed; this clears with the next run."
+            yield _about(job, "job", f"The last run of {_name(job)} was missed", advice)
+        elif figures.last_run_failed(job):
             advice = "See which process ran it, and read its log. This goes with the next good run."
             yield _about(job, "job", f"The last run of {_name(job)} failed", advice)

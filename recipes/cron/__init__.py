@@ -7,6 +7,7 @@ and moves the latest one on, so that neither a slow clock nor a delayed request 
 to be elected, and a process that dies takes nothing but its own run with it: each time is taken at most once. With
 ``retry=True`` a run whose process dies is begun again by another (:mod:`recipes.cron.begun_runs`). The claims kept
 there also tell ``Cron.run`` whether a run is under way anywhere; the txn that takes a time compares them.
+A time that passes without a process is logged and recorded as missed (:mod:`recipes.cron.missed`).
 
 What time it is, the servers say (:mod:`recipes.client.servertime`). A process that went by a wrong clock may have taken
 times that have not come yet, which would stop the job for everybody until then. Times that lie ahead of the servers'
@@ -33,18 +34,20 @@ from recipes._base.arguments import TimeLimit, default_owner, duration, plain_na
 from recipes._base.functions import Handler
 from recipes._base.lifecycle import Reader
 from recipes._parts.handling import Stoppable, handle
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.forking import tell_after_fork
 from recipes.client.keys import to_bytes
+from recipes.client.retry import Retry, is_transient
 from recipes.client.safe_writes import fence
 from recipes.client.servertime import clock_of
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import TxnResult
-from recipes.cron.begun_runs import OUTAGES, SKIPPED, BegunRuns, Run
+from recipes.cron.begun_runs import SKIPPED, BegunRuns, Run
+from recipes.cron.missed import MissedRuns, is_missed
 from recipes.cron.run_job import HeldRun
-from recipes.cron.schedule import CronExpression, Every, Schedule
-from recipes.errors import ClientError, may_pass
+from recipes.cron.schedule import NEVER, CronExpression, Every, Schedule, time_text
+from recipes.cron.workers import delete_job, registered
+from recipes.errors import ClientError
 from recipes.queue.job import retry_seconds
 from recipes.session import check_ttl
 
@@ -75,8 +78,6 @@ RUNS_MAX = 100
 """Runs that one process has under way at most, where they may overlap."""
 
 _Overlap: TypeAlias = Literal["skip", "wait", "allow"]
-
-NEVER = datetime.fromtimestamp(0, UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +112,7 @@ class Cron(Reader):
             seconds, or a ``timedelta``.
         zone: Where the expression's hours are: a name such as ``"Europe/Berlin"``, or a tzinfo.
         late: For how many seconds after its time a run may still begin, when nobody was there or free. Of several that
-            were missed only the last is made up for.
+            were missed only the last is made up for. The others are logged as a warning, and shown by ``kvctl cron``.
         retry: Begin a run again that fails or whose process dies, five times at most.
         ttl: Seconds after which the others notice that a process died.
 
@@ -154,7 +155,9 @@ class Cron(Reader):
         self._prefix = f"fires/{name}/"
         self._last = f"fires.last/{name}"
         self._name = _unique_name()
-        self._runs = BegunRuns(client, name, self._name, check_ttl(ttl), retry=retry)
+        self._ttl = check_ttl(ttl)
+        self._runs = BegunRuns(client, name, self._name, self._ttl, retry=retry)
+        self._missed = MissedRuns(client, name, self._schedule, HISTORY_FIRES)
         self._loops = Stoppable()
         self._is_iterated = False
         self._taking = asyncio.Lock()
@@ -207,8 +210,14 @@ class Cron(Reader):
         if overlap not in get_args(_Overlap):
             raise ValueError(f'overlap={overlap!r}: give "skip", "wait" or "allow"')
         work = Handler(handler, timeout)
-        runs = self._held_runs(overlap, duration("retry_delay", retry_delay, zero=True))
-        await self._loops.run(handle(runs, lambda held: work(self._fire(held.run)), concurrency=RUNS_MAX, drain=drain))
+        delay = duration("retry_delay", retry_delay, zero=True)
+        await self._loops.run(self._serve(lambda held: work(self._fire(held.run)), overlap, delay, drain))
+
+    async def _serve(
+        self, handler: Callable[[HeldRun], Awaitable[None]], overlap: _Overlap, delay: float, drain: float | timedelta
+    ) -> None:
+        async with registered(self._client, self.name, self._ttl):
+            await handle(self._held_runs(overlap, delay), handler, concurrency=RUNS_MAX, drain=drain)
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it begins no more runs, waits for those under way, and returns.
@@ -221,17 +230,14 @@ class Cron(Reader):
         def retry_at(tries: int) -> float:
             return self._clock.estimate() + retry_seconds(retry_delay, tries)
 
-        backoff = Backoff()
+        retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed)
         while not self._closed.is_set():
             try:
                 run = await self._next(overlap)
             except ClientError as error:
-                if not may_pass(error):
-                    raise
-                logger.warning("job %r: %s; going on", self.name, error)
-                await self._pause(backoff.next())
+                await retry.after(error)
                 continue
-            backoff.reset()
+            retry.reset()
             if isinstance(run, Run):
                 yield HeldRun(self.name, self._runs, run, retry_at)
 
@@ -285,10 +291,14 @@ class Cron(Reader):
                 due = self._due(current)
                 if due is None:
                     taken: Run | Fire | None = await self._take_over(overlap)
+                    if taken is None:
+                        await self._report_missed(current)
                 else:
                     taken = await self._take(due, overlap)
-                    if not isinstance(taken, Run) or taken.time == _text(due):
+                    if not isinstance(taken, Run) or taken.time == time_text(due):
                         self._considered = due
+                        if taken is not None:
+                            self._missed.checked = due
             if taken is not None:
                 return taken
             if due is None:
@@ -300,13 +310,12 @@ class Cron(Reader):
 
     async def _reach_servers(self) -> None:
         """Wait for the servers, or until closed: no time is chosen by this machine's clock just as they come back."""
-        backoff = Backoff()
+        retry = Retry(logger, f"job {self.name!r}", stop=self._closed)
         while not self._closed.is_set():
             try:
                 await self._client.get(self._last)
-            except OUTAGES as error:
-                logger.info("job %r: %s; asking again", self.name, error)
-                await self._pause(backoff.next())
+            except ClientError as error:
+                await retry.after(error)
             else:
                 await self._clock.servers_reached()
                 return
@@ -315,8 +324,23 @@ class Cron(Reader):
         """Return the latest time that has come, is not too long ago and was not considered yet."""
         if self._considered > current + AHEAD_MAX:
             self._considered = NEVER  # that was by a wrong clock, which has been set right
+        if self._missed.checked > current + AHEAD_MAX:
+            self._missed.checked = NEVER
         due = self._schedule.latest(max(self._considered, current - self._late), current)
         return None if due is None else due.astimezone(UTC)
+
+    async def _report_missed(self, current: datetime) -> None:
+        """Report the times that are too late to begin."""
+        try:
+            await self._missed.report(current - self._late, record=self._clock.is_told)
+        except ClientError as error:
+            self._postpone(error, "looking for missed runs")
+
+    def _postpone(self, error: ClientError, what: str) -> None:
+        """Log a transient error of a step that is repeated at the next wake-up; raise a permanent one."""
+        if not is_transient(error):
+            raise error
+        logger.info("job %r: %s; %s later", self.name, error, what)
 
     # waiting
 
@@ -348,14 +372,15 @@ class Cron(Reader):
 
     async def _take(self, due: datetime, overlap: _Overlap | None) -> Run | Fire | None:
         """Take a time, unless somebody has taken it or a later one. Outages are waited out while it is not too late."""
-        text = _text(due)
-        backoff = Backoff()
+        text = time_text(due)
+        retry = Retry(logger, f"job {self.name!r} at {text}", stop=self._closed)
         alone = overlap in ("skip", "wait")
         patience = min(due + self._late, self._next_after(due)) if overlap == "wait" else NEVER
         has_waited = False
         while (current := await self._now()) - due <= self._late or has_waited:
             in_vain, has_waited = has_waited and current >= patience, False
             try:
+                await self._missed.report(due - timedelta(seconds=1), record=self._clock.is_told)
                 seen = await self._client.txn(
                     then=[
                         Get(self._prefix + text),
@@ -367,6 +392,12 @@ class Cron(Reader):
                 taken, last = seen.range(0).first, seen.range(1).first
                 if last is not None and self._is_future(last.text, current):
                     await self._free_future(current)
+                    await retry.backoff()  # a full store may have refused that
+                    continue
+                if taken is not None and is_missed(taken) and (last is None or last.text < text):
+                    await self._client.txn(
+                        when=[ModRevision(taken.key) == taken.mod_revision], then=[Delete(taken.key)]
+                    )
                     continue
                 # An earlier attempt may have taken it, whose answer was lost, or whose caller was cancelled.
                 if taken is not None and (taken.text, self._writing) == (self._name, text) and not self._runs.retry:
@@ -375,8 +406,9 @@ class Cron(Reader):
                         return self._bare_fire(due, taken.create_revision)
                     if last is None or last.text != text:
                         return None
-                    await self._runs.drop_claim(text)
+                    await self._runs.drop_claim(text, seen.revision)
                 elif taken is not None or (last is not None and last.text >= text):
+                    self._missed.checked = due
                     return None
                 busy = alone and any(not claim.key.endswith(text) for claim in seen.range(3))
                 if busy and current < patience:
@@ -393,9 +425,10 @@ class Cron(Reader):
                     return None
                 elif (begun := await self._begin(due, seen, overlap)) is not None:
                     return begun
-            except OUTAGES as error:
-                logger.info("job %r at %s: %s; asking again", self.name, text, error)
-                await self._pause(backoff.next())
+            except ClientError as error:
+                await retry.after(error)
+                if self._closed.is_set():
+                    return None
         logger.warning("job %r at %s was not begun: the servers could not be asked in time", self.name, text)
         return None
 
@@ -418,7 +451,7 @@ class Cron(Reader):
             logger.warning("job %r at %s is skipped: an earlier run is still under way", self.name, text)
 
     async def _begin(self, due: datetime, seen: TxnResult, overlap: _Overlap | None) -> Run | Fire | None:
-        self._writing = text = _text(due)
+        self._writing = text = time_text(due)
         when, then = self._record(text, self._name, seen)
         begun: Run | Fire | None
         if overlap is None:
@@ -440,8 +473,8 @@ class Cron(Reader):
         """Begin a run again that failed or whose process died, if there is one."""
         try:
             return await self._runs.take_over(self._clock.estimate(), alone=overlap != "allow")
-        except OUTAGES as error:
-            logger.info("job %r: %s; looking for runs without a process later", self.name, error)
+        except ClientError as error:
+            self._postpone(error, "looking for runs without a process")
             return None
 
     def _fire(self, run: Run) -> Fire:
@@ -449,17 +482,17 @@ class Cron(Reader):
         return Fire(self.name, datetime.fromisoformat(run.time), run.token, guard, run.tries)
 
     def _bare_fire(self, due: datetime, revision: int) -> Fire:
-        return Fire(self.name, due, revision, fence(self._client, self._prefix + _text(due), revision))
+        return Fire(self.name, due, revision, fence(self._client, self._prefix + time_text(due), revision))
 
     # times taken by wrong clocks
 
     def _is_future(self, text: str, current: datetime) -> bool:
         """Return whether a time was taken that has not come yet, as far as the servers have said what time it is."""
-        return self._clock.is_told and text > _text(current + AHEAD_MAX)
+        return self._clock.is_told and text > time_text(current + AHEAD_MAX)
 
     async def _free_future(self, current: datetime) -> None:
         """Delete the times that were taken before they came, so that they are taken when they come."""
-        ahead = self._prefix + _text(current + AHEAD_MAX)
+        ahead = self._prefix + time_text(current + AHEAD_MAX)
         try:
             seen = await self._client.txn(
                 then=[
@@ -477,8 +510,8 @@ class Cron(Reader):
                     Delete(self._last) if before is None else Put(self._last, before.key.rpartition("/")[2]),
                 ],
             )
-        except OUTAGES as error:
-            logger.info("job %r: %s; looking for times taken too early later", self.name, error)
+        except ClientError as error:
+            self._postpone(error, "looking for times taken too early")
             return
         if freed:
             logger.warning(
@@ -491,8 +524,24 @@ class Cron(Reader):
 
     async def history(self, *, timeout: float | timedelta | None = None) -> list[tuple[datetime, str]]:
         """Return the last times that were taken, the newest first, each with who took it."""
-        taken = await self._client.range(self._prefix, prefix=True, descending=True, timeout=timeout)
+        records = await self._client.range(self._prefix, prefix=True, descending=True, timeout=timeout)
+        taken = (item for item in records if not is_missed(item))
         return [(datetime.fromisoformat(item.key.rpartition("/")[2]), item.text.partition(" ")[0]) for item in taken]
+
+    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the job's history, claims and pending retries, atomically; return the number of keys removed.
+
+        A process that starts afterwards runs the latest time again if it is within ``late``.
+
+        Args:
+            force: Delete it even if a process is in :meth:`run`, or has a run with a claim. Processes keep running, but
+                lose their current runs. Loops that only wait for the next time are not noticed.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: processes are running; nothing was deleted.
+        """
+        return await delete_job(self._client, self.name, force=force, timeout=timeout)
 
     def close(self) -> None:
         """End it; a waiting reader sees its end. May be called again."""
@@ -510,10 +559,6 @@ class Cron(Reader):
 
 def _moment(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, UTC)
-
-
-def _text(moment: datetime) -> str:
-    return moment.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _unique_name() -> str:

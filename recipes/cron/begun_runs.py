@@ -24,20 +24,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from recipes._parts.callers import current_caller
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import now
+from recipes.client.retry import is_transient
 from recipes.client.safe_writes import shielded
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.cron.report import RunReport
-from recipes.errors import (
-    ClientError,
-    DeadlineExceededError,
-    LeaseNotFoundError,
-    OutcomeUnknownError,
-    UnavailableError,
-)
+from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
 from recipes.session import Attempts, Session
 
 logger = logging.getLogger(__name__)
@@ -51,9 +45,6 @@ SKIPPED = "skipped"
 GIVEN_UP = "given-up"
 """What the record of a time says behind its owner, for people who look. The seconds that it took follow ``ended``
 and ``failed``, and then the report of a program."""
-
-OUTAGES = (UnavailableError, DeadlineExceededError, OutcomeUnknownError)
-"""Failures after which it is worth asking again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,27 +139,27 @@ class BegunRuns:
         is_wanted: Callable[[], bool],
     ) -> int:
         """Return the revision at which the claim became the session's, 0 if it did not."""
-        attempts = Attempts(session)
+        attempts = Attempts(session, claim)
         then = [*then, Put(claim, self._name, lease=session)]
         while True:
             try:
                 result = await self._client.txn(when=when, then=then, otherwise=[Get(claim)], timeout=attempts.timeout)
             except LeaseNotFoundError:
                 return 0
-            except OUTAGES as error:
-                await attempts.pause()
+            except ClientError as error:
+                await attempts.after(error)
                 if session.lost.is_set() or not is_wanted():
                     raise
-                logger.info("%s: %s; asking again", claim, error)
                 continue
             if result:
                 return result.revision
             found = result.range(0).first
             return found.create_revision if found is not None and found.lease_id == session.lease_id else 0
 
-    async def drop_claim(self, time: str) -> None:
-        """Delete the claim that an attempt of this process may have left, whose answer was lost."""
-        await self._client.delete(self._claims + time)
+    async def drop_claim(self, time: str, revision: int) -> None:
+        """Delete the claim that an attempt of this process left up to a revision; never that of the next attempt."""
+        claim = self._claims + time
+        await self._client.txn(when=[ModRevision(claim) < revision + 1], then=[Delete(claim)])
 
     def hand_out(self, run: Run) -> None:
         """Take note that a run is the caller's until :meth:`end`, or until the caller's task fails."""
@@ -267,28 +258,38 @@ class BegunRuns:
         await self._settle(run, FAILED, Put(key, json.dumps(record)) if stays_open else Delete(key), report)
 
     async def _settle(self, run: Run, state: str, change: Operation, report: RunReport | None) -> None:
-        key, text = f"fires/{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
+        """Store a run's outcome and release its claim.
+
+        If the store rejects that, the report is left out, and then the record: a run that succeeded must not be begun
+        again because its history cannot be written. Even a full store accepts deletions.
+        """
+        what = f"job {self._job!r} at {run.time}"
+        key, brief = f"fires/{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
+        choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
-            text += f" {report.encode()}"
-        backoff = Backoff()
+            choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])
+        attempts = Attempts(run.session, what)
         try:
             while not run.session.lost.is_set():
                 try:
                     ended = await self._client.txn(
                         when=[CreateRevision(run.claim) == run.token],
-                        then=[change, Delete(run.claim), Put(key, text)],
+                        then=[*choices[0], Delete(run.claim)],
                         otherwise=[Get(key)],
                     )
-                except OUTAGES as error:
-                    logger.info("job %r at %s: %s; recording its end again", self._job, run.time, error)
-                    await backoff.pause()
+                except (ClientError, UnicodeError) as error:
+                    if is_transient(error) and NO_SPACE_TEXT not in str(error):
+                        await attempts.backoff(error)
+                        continue
+                    del choices[0]
+                    if not choices:
+                        raise
+                    logger.warning("%s %s, but its record cannot be stored in full: %s", what, state, error)
                     continue
-                if ended or any(item.text == text for item in ended.range(0)):  # an earlier attempt's answer was lost
+                if ended or any(item.text.startswith(brief) for item in ended.range(0)):  # by an earlier attempt
                     return
                 break
-            logger.warning(
-                "job %r at %s ended after its session: another process may have begun it again", self._job, run.time
-            )
+            logger.warning("%s ended after its session: another process may have begun it again", what)
         finally:
             await run.session.close()
 

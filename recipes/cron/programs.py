@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from recipes._parts.handling import handle
-from recipes.cron import RUNS_MAX, Cron, _moment, _Overlap, _text
+from recipes.cron import Cron, _moment, _Overlap
 from recipes.cron.run_job import HeldRun
+from recipes.cron.schedule import time_text
 
 
 class ProgramCron(Cron):
@@ -20,8 +20,8 @@ class ProgramCron(Cron):
     ) -> None:
         """Do as :meth:`run` does, until cancelled."""
         self._runs.notices_deaths = True
-        await handle(self._held_runs(overlap, retry_delay), handler, concurrency=RUNS_MAX, drain=drain)
+        await self._serve(handler, overlap, retry_delay, drain)
 
     def time_text(self) -> str:
         """Return the servers' time, written as the times of runs are."""
-        return _text(_moment(self._clock.estimate()))
+        return time_text(_moment(self._clock.estimate()))

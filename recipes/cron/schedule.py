@@ -22,6 +22,9 @@ DAYS_AHEAD_MAX = 40 * 366
 
 INTERVAL_SECONDS_MAX = 366 * 86_400
 
+NEVER = datetime.fromtimestamp(0, UTC)
+"""Before every scheduled time."""
+
 _ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -42,6 +45,11 @@ _ROUNDS = {
     "weekday": (7, "week", "days"),
 }
 """By field: after how many steps it begins anew, what that span is called, and what it counts."""
+
+
+def time_text(moment: datetime) -> str:
+    """Return a time as keys have it: in UTC, so that it sorts as text."""
+    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 class Schedule(Protocol):

@@ -15,6 +15,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from recipes.client.keys import to_bytes
+from recipes.cron.missed import MISSED
 from recipes.instance import Status
 from recipes.inventory import figures
 from recipes.inventory.backlog import Pile
@@ -129,10 +130,11 @@ def _locks(catalog: Catalog, now: float) -> _Samples:
 def _timetables(catalog: Catalog) -> _Samples:
     for timetable in catalog.all(RecipeKind.TIMETABLE):
         labels = _labels(timetable)
-        times = [run.due for run in figures.outcomes(timetable)]
+        outcomes = figures.outcomes(timetable)
+        times = [run.due for run in outcomes]
         yield "timetable_running", labels, len(timetable.parts["claims"])
         yield "timetable_last_run_failed", labels, figures.last_run_failed(timetable)
-        if times:
-            yield "timetable_last_run_timestamp_seconds", labels, times[-1]
+        if taken := [run.due for run in outcomes if run.state != MISSED]:
+            yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
         if len(times) > 1:
             yield "timetable_longest_gap_seconds", labels, max(after - before for before, after in pairwise(times))

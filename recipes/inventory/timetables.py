@@ -11,7 +11,13 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.cron.begun_runs import GIVEN_UP, parse_open_run
+from recipes.cron.missed import is_missed
 from recipes.cron.report import RunReport
+
+RECENT_TIMES = 20
+"""The list of jobs counts the missed runs among so many of each job's last times."""
+
+_JOBS_PER_READ = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +29,14 @@ class Timetable:
         last: The latest time that was taken.
         running: How many runs are under way, as far as that is known.
         waiting: How many failed or lost their process, and wait to be begun again.
+        missed: How many of its last :data:`RECENT_TIMES` times no process started.
     """
 
     job: str
     last: str
     running: int
     waiting: int
+    missed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +46,7 @@ class CronRun:
     Attributes:
         time: When it was due, in UTC.
         process: Who took it.
-        state: ``running``, ``waiting``, ``ended``, ``failed``, ``skipped``, ``given up``,
+        state: ``running``, ``waiting``, ``ended``, ``failed``, ``skipped``, ``missed``, ``given up``,
             or "" where nobody keeps track.
         seconds: How long it took, None when that is not known.
         tries: How often it was begun, None when nobody counts.
@@ -63,12 +71,24 @@ async def timetables(client: Client) -> list[Timetable]:
         ]
     )
     begun, claimed = _runs_by_job(seen.range(1)), _runs_by_job(seen.range(2))
+    latest = {item.key.partition("/")[2]: item.text for item in seen.range(0)}
+    missed = await _missed_by_job(client, list(latest))
     found = []
-    for item in seen.range(0):
-        job = item.key.partition("/")[2]
+    for job, last in latest.items():
         running = claimed.get(job, set())
-        found.append(Timetable(job, item.text, len(running), len(begun.get(job, set()) - running)))
+        found.append(Timetable(job, last, len(running), len(begun.get(job, set()) - running), missed[job]))
     return found
+
+
+async def _missed_by_job(client: Client, jobs: list[str]) -> dict[str, int]:
+    missed = {}
+    for start in range(0, len(jobs), _JOBS_PER_READ):
+        some = jobs[start : start + _JOBS_PER_READ]
+        seen = await client.txn(
+            then=[Get(f"fires/{job}/", prefix=True, descending=True, limit=RECENT_TIMES) for job in some]
+        )
+        missed |= {job: sum(map(is_missed, seen.range(place))) for place, job in enumerate(some)}
+    return missed
 
 
 def _runs_by_job(found: RangeResult) -> dict[str, set[str]]:

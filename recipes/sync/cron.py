@@ -29,7 +29,7 @@ class Cron(Reader):
             seconds, or a ``timedelta``.
         zone: Where the expression's hours are: a name such as ``"Europe/Berlin"``, or a tzinfo.
         late: For how many seconds after its time a run may still begin, when nobody was there or free. Of several that
-            were missed only the last is made up for.
+            were missed only the last is made up for. The others are logged as a warning, and shown by ``kvctl cron``.
         retry: Begin a run again that fails or whose process dies, five times at most.
         ttl: Seconds after which the others notice that a process died.
 
@@ -130,6 +130,21 @@ class Cron(Reader):
     def history(self, *, timeout: float | timedelta | None = None) -> list[tuple[datetime, str]]:
         """Return the last times that were taken, the newest first, each with who took it."""
         return run(self._inner.history(timeout=timeout))
+
+    def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the job's history, claims and pending retries, atomically; return the number of keys removed.
+
+        A process that starts afterwards runs the latest time again if it is within ``late``.
+
+        Args:
+            force: Delete it even if a process is in :meth:`run`, or has a run with a claim. Processes keep running, but
+                lose their current runs. Loops that only wait for the next time are not noticed.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: processes are running; nothing was deleted.
+        """
+        return run(self._inner.delete(force=force, timeout=timeout))
 
     def close(self) -> None:
         """End it; a waiting reader sees its end. May be called again."""

@@ -25,7 +25,7 @@ class RateLimiter(Openable):
     Args:
         client: The client; limits are below its namespace.
         name: The limit's name, without slashes.
-        rate: Calls a second of all processes together; the same in each.
+        rate: Calls a second of all processes together. While they disagree, the lowest rate applies, with a warning.
         burst: How many calls all processes together may make at once after a pause; a tenth of a second's by default.
         ttl: Seconds after which the others get the share of a process that died.
 
@@ -51,7 +51,10 @@ class RateLimiter(Openable):
 
     @property
     def rate(self) -> float:
-        """Calls a second of all processes together; the same in each."""
+        """Calls a second of all processes together.
+
+        While they disagree, the lowest rate applies, with a warning.
+        """
         return self._inner.rate
 
     def acquire(self, calls: int = 1, *, timeout: float | timedelta | None = None) -> None:

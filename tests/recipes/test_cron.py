@@ -627,7 +627,7 @@ async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
     machines: Machines, losses: list[OutcomeUnknownError], monkeypatch: pytest.MonkeyPatch, session_lasts: bool
 ) -> None:
     if not session_lasts:
-        monkeypatch.setattr(Attempts, "pause", lambda attempts: attempts._session.close())
+        monkeypatch.setattr(Attempts, "backoff", lambda attempts, _: attempts._session.close())
     machines.start()
     (await machines.begins(1)).set_result(None)
     await machines.show("ended")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.cron.workers import delete_job
+from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
@@ -19,7 +21,9 @@ def run(invocation: Invocation) -> None:
     """Print the jobs, or the runs of one."""
     job = one_name(invocation, "job")
     if job is None:
-        show(invocation, listed(invocation, RecipeKind.TIMETABLE, _jobs), ("job", "last", "running", "waiting"))
+        jobs = listed(invocation, RecipeKind.TIMETABLE, _jobs)
+        missed = ["missed"] if any(one["missed"] for one in jobs) else []
+        show(invocation, jobs, ["job", "last", "running", "waiting", *missed])
         return
     found = listed(invocation, RecipeKind.TIMETABLE, lambda client: _runs(client, job), job)
     columns = ["time", "process", "state", "seconds", "tries"]
@@ -27,6 +31,11 @@ def run(invocation: Invocation) -> None:
         columns += ["exit_code", "output"]
         found = [{"exit_code": None, **one, "output": _last_line(str(one.get("output", "")))} for one in found]
     show(invocation, found, columns)
+
+
+def delete(invocation: Invocation) -> None:
+    """Delete a job."""
+    run_delete(invocation, "job", lambda client, name, force: delete_job(client, name, force=force))
 
 
 def _last_line(output: str) -> str:
@@ -37,7 +46,7 @@ def _last_line(output: str) -> str:
 
 async def _jobs(client: Client) -> list[Record]:
     return [
-        {"job": one.job, "last": one.last, "running": one.running, "waiting": one.waiting}
+        {"job": one.job, "last": one.last, "running": one.running, "waiting": one.waiting, "missed": one.missed}
         for one in await timetables(client)
     ]
 

@@ -36,7 +36,8 @@ _LOCKS_LONG = """Shows who holds and who waits, for locks and everything that is
 _CRON_LONG = """The runs of a job are listed from the newest on, each with the process that took it. How a
 run went is known of jobs with retry=True: it is running, it ended after so many seconds,
 it waits for another process because its own died, or it was given up. Jobs of 'cron run'
-also have their exit code and last line; -w json has more of the output."""
+also have their exit code and last line; -w json has more of the output. A time that no
+process started is listed as missed; the list of jobs counts those among the last 20 times."""
 
 
 _CONSOLE_LONG = """Shows the cluster and what applications keep in it, live, and changes it where that is allowed.
@@ -240,7 +241,10 @@ def recipe_commands() -> tuple[Command, ...]:
             "Lists jobs with a timetable, or the last runs of one",
             "recipes.ctl.admin.cron:run",
             shared=(_NAMESPACE,),
-            children=(cron_run(),),
+            children=(
+                cron_run(),
+                _delete("<job>", "Deletes a job with its history and pending retries", "recipes.ctl.admin.cron:delete"),
+            ),
             long=_CRON_LONG,
             group=RECIPES,
         ),

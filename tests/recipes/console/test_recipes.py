@@ -258,6 +258,14 @@ async def test_a_timetable_shows_exit_codes_and_output(kv: Client, look: Open) -
     assert "disk full" in await look("/timetables", job="backup", run=first)
 
 
+async def test_a_missed_run_is_shown(kv: Client, look: Open, namespace: str) -> None:
+    await kv.put("fires.last/backup", "2026-01-01T03:00:00Z")
+    await kv.put("fires/backup/2026-01-02T03:00:00Z", "- - missed")
+    assert f"The last run of backup of {namespace} was missed" in await look("/")
+    assert "1 recent run missed" in await look("/timetables")
+    assert "missed: no process was available" in await look("/timetables", job="backup")
+
+
 async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> None:
     orders = Topic(kv, "orders")
     for number in range(3):
