@@ -18,7 +18,7 @@ import yaml
 from kvserver.textfile import decode_text, typographic_hint
 from recipes.client.keys import to_text
 from recipes.client.types import Json
-from recipes.config.syntax import Dumper, Loader, json_mistake
+from recipes.config.syntax import Dumper, Loader, fence_mistake, json_mistake
 
 DocumentFormat: TypeAlias = Literal["json", "yaml", "toml"]
 Raw: TypeAlias = dict[bytes, bytes]
@@ -57,7 +57,8 @@ def read_document(text: str, format: DocumentFormat) -> Json:
     try:
         return _PARSERS[format](text)
     except ValueError as error:
-        raise ValueError(f"{error}{typographic_hint(text)}") from None
+        fence = "" if format == "json" else fence_mistake(text)
+        raise ValueError(fence or f"{error}{typographic_hint(text)}") from None
 
 
 def _parse_json(text: str) -> Json:

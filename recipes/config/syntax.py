@@ -10,8 +10,11 @@ import yaml
 
 _TEXT = re.compile(r'"(?:[^"\\\n]|\\.)*+"?')
 
+_FENCE = re.compile(r"^[ \t]*+(```|~~~)", re.MULTILINE)
+_FENCED = "is a Markdown fence: keep only what is between the fences"
+
 _NOT_JSON = (
-    (re.compile(r"^[ \t]*+(```|~~~)", re.MULTILINE), "is a Markdown fence: keep only what is between the fences"),
+    (_FENCE, _FENCED),
     (re.compile(r"^[^'\n]*?(?<!:)(//|/\*|#)", re.MULTILINE), "has a comment, which JSON does not allow: remove it"),
     (re.compile(r",\s*+[\]}]"), "has a trailing comma, which JSON does not allow: remove it"),
     (re.compile(r"'[^'\n]*+'"), 'has single quotation marks: JSON takes only "'),
@@ -30,6 +33,11 @@ def json_mistake(text: str) -> str:
             line = bare.count("\n", 0, found.start()) + 1
             return f"line {line} {mistake}"
     return ""
+
+
+def fence_mistake(text: str) -> str:
+    """Return what to say of an unparsable text that was copied with its Markdown fence; "" for any other."""
+    return f"the first line {_FENCED}" if _FENCE.match(text.lstrip()) else ""
 
 
 class Ambiguous(str):

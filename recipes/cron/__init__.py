@@ -398,6 +398,7 @@ class Cron(Reader):
                     await self._client.txn(
                         when=[ModRevision(taken.key) == taken.mod_revision], then=[Delete(taken.key)]
                     )
+                    has_waited = in_vain  # then it was skipped, not missed
                     continue
                 # An earlier attempt may have taken it, whose answer was lost, or whose caller was cancelled.
                 if taken is not None and (taken.text, self._writing) == (self._name, text) and not self._runs.retry:

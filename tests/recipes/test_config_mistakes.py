@@ -100,6 +100,12 @@ async def test_a_guess_in_an_untyped_field_is_logged(kv: Client, caplog: pytest.
         ]
 
 
+@pytest.mark.parametrize(("format", "line"), [("yaml", "size: 1"), ("toml", "size = 1")])
+def test_a_markdown_fence_is_named_in_every_format(format: Any, line: str) -> None:
+    with pytest.raises(ConfigInvalidError, match="is a Markdown fence"):
+        Binding("app", Settings, format).read({b"": f"```{format}\n{line}\n```\n".encode()})
+
+
 def test_an_hour_of_one_digit_is_refused_by_programs_and_beforehand() -> None:
     binding = Binding("app", create_model("App", at=(time, ...)), "yaml")
     assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema(), is_yaml=True)[0]

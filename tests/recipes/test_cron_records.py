@@ -94,6 +94,23 @@ async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
     assert (await states(kv), caplog.messages) == ([(2, ""), (3, ""), (4, "")], [])
 
 
+async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_it_missed(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def wait_too_long(*_: object) -> None:
+        clock.now += timedelta(minutes=1)
+        await look_once(Cron(kv, "report", NIGHTLY))
+        assert (await states(kv))[-1] == (2, "missed")
+
+    monkeypatch.setattr(BegunRuns, "wait_for_end", wait_too_long)
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    await kv.put("fires.claims/report/2026-01-01T03:00:00Z", "another process")
+    clock.now = day(2)
+    assert await Cron(kv, "report", NIGHTLY)._take(clock.now.replace(second=0), "wait") is None
+    assert await states(kv) == [(1, "running"), (2, "skipped")]
+
+
 async def test_a_job_that_is_always_missed_keeps_a_bounded_history(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
