@@ -27,7 +27,8 @@ demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real p
 	$(BIN)/python -m examples.demo
 
 PYTEST := $(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
-OLD_ETCD_TESTS := $(patsubst %,tests/recipes/test_%.py,config election lock registry semaphore session topic work)
+OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
+	$(patsubst %,tests/recipes/test_%.py,config election lock registry semaphore session topic work)
 
 test: test-old-etcd ## run the test suite
 	$(PYTEST)

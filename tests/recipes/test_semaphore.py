@@ -106,7 +106,11 @@ async def test_a_timeout_says_who_has_the_permits(kv: Client) -> None:
         held = [Semaphore(kv, f"{count} permits", count, owner=owner) for owner in "abcde"[:count]]
         for semaphore in held:
             await semaphore.acquire()
-        with pytest.raises(AcquireTimeoutError, match=f"all permits are held by {owners}$"):
-            await Semaphore(kv, f"{count} permits", count).acquire(timeout=0.1)
+        reason = "in time"
+        while reason.endswith("in time"):  # the holders are unknown if the timeout expires before the first response
+            with pytest.raises(AcquireTimeoutError) as raised:
+                await Semaphore(kv, f"{count} permits", count).acquire(timeout=0.2)
+            reason = str(raised.value)
+        assert reason.endswith(f"all permits are held by {owners}")
         for semaphore in held:
             await semaphore.release()

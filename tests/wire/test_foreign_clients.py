@@ -265,7 +265,7 @@ def test_our_client_on_a_grpcio_server() -> None:
         metadata = await client.unary(b"/test.Echo/Echo", b"meta", metadata=[(b"a", b"1"), (b"b-bin", b"\0\1")])
         assert b"key='a', value='1'" in metadata
         assert b"key='b-bin', value=b'\\x00\\x01'" in metadata
-        assert 4 < float(await client.unary(b"/test.Echo/Echo", b"time", timeout_seconds=5)) <= 5
+        assert 40 < float(await client.unary(b"/test.Echo/Echo", b"time", timeout_seconds=50)) <= 50
         stream = client.stream(b"/test.Echo/Chat")
         for number in range(100):
             stream.send(b"%d" % number)

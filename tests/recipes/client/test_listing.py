@@ -9,6 +9,7 @@ from recipes.client import listing
 from recipes.client.listing import list_range
 from recipes.testing import drop_connection
 from tests.recipes.conftest import THROUGH_PROXY
+from tests.support.etcd import OLD, newest
 
 pytestmark = pytest.mark.asyncio
 
@@ -33,12 +34,13 @@ async def test_a_large_range_comes_whole_whatever_the_server_offers(
     found, read_at = await list_range(kv.rpc, start, kv.namespace + b"l")
     assert [key.removeprefix(start) for key in found] == [b"%04d" % number for number in range(COUNT)]
     assert read_at >= revision
-    assert kv.rpc.streams_ranges == ("kvserver" in request.node.callspec.id and not THROUGH_PROXY)
+    offered = "kvserver" in request.node.callspec.id or newest() != OLD
+    assert kv.rpc.streams_ranges == (offered and not THROUGH_PROXY)
 
 
 async def test_a_stream_that_breaks_goes_on_where_it_was(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await filled(kv, monkeypatch)
-    parts = listing._parts
+    parts = listing.stream_parts
     broken = []
 
     async def breaking(rpc: object, request: object) -> object:
@@ -48,6 +50,6 @@ async def test_a_stream_that_breaks_goes_on_where_it_was(kv: Client, monkeypatch
                 broken.append(len(part.kvs))
                 drop_connection(kv)
 
-    monkeypatch.setattr(listing, "_parts", breaking)
+    monkeypatch.setattr(listing, "stream_parts", breaking)
     found, _ = await list_range(kv.rpc, kv.namespace + b"k", kv.namespace + b"l")
     assert len(found) == COUNT

@@ -70,12 +70,15 @@ async def test_a_watch_of_compacted_history_is_told(proxied: Client, kv: Client)
 
 
 async def test_a_session_is_renewed_in_step_with_the_proxy(proxied: Client) -> None:
-    """The proxy answers a renewal up to a third of the ttl later, with its own next one."""
+    """The proxy answers a renewal up to a third of the ttl later, with its own next one.
+
+    It renews on a grid of half seconds. With this ttl a renewal has a second to spare; with a ttl of 4, only 0.07.
+    """
     states: list[SessionState] = []
-    async with Session(proxied, ttl=4) as session:
+    async with Session(proxied, ttl=13) as session:
         session.add_listener(states.append)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(session.lost.wait(), 9)
+            await asyncio.wait_for(session.lost.wait(), 28)
         assert states == []
 
 

@@ -35,12 +35,15 @@ if os.fork() == 0:
     assert lock.held is None and session.state is SessionState.LOST
     session.close()
     assert [lock.release(), permit.release(), several.release(), barrier.leave(), held[-1].resign()] == [False] * 5
-    try:
-        lock.acquire(timeout=0.1)
-    except AcquireTimeoutError as error:
-        assert f":{os.getppid()}" in str(error), error
-    else:
-        raise AssertionError("held twice")
+    reason = "in time"
+    while reason.endswith("in time"):  # the holder is unknown if the timeout expires before the first response
+        try:
+            lock.acquire(timeout=0.5)
+        except AcquireTimeoutError as error:
+            reason = str(error)
+        else:
+            raise AssertionError("held twice")
+    assert f":{os.getppid()}" in reason, reason
     with permit, Lock(kv, "another") as own:  # the same objects, anew
         assert kv.get(own.key).text.endswith(f":{os.getpid()}")
     assert {item.key for item in kv.range("", prefix=True)} == keys
