@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import faulthandler
 import logging
 import os
 import platform
@@ -380,6 +381,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not config.data_dir:
         log.warning("'data-dir' was empty; using default", extra={"data-dir": str(config.data_path)})
     _raise_descriptor_limit()
+    if sys.stderr is not None and sys.stderr is sys.__stderr__:
+        faulthandler.enable()  # a crash in a C library, as when memory runs out, leaves the stacks on stderr
     try:
         received = _run(config)
     except MemberRemovedError as error:  # a success, as in etcd: whoever supervises it must not start it again

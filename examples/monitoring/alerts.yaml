@@ -61,9 +61,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value | humanize }} writes behind."
 
+      # History that is compacted when space is short does not count. Members before 0.4.0 only report their size.
       - alert: KvserverSpaceLow
         expr: >-
-          etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"} / etcd_server_quota_backend_bytes{job=~"kvserver.*"} > 0.8
+          (kvserver_space_live_ratio{job=~"kvserver.*"}
+          or etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"} / etcd_server_quota_backend_bytes{job=~"kvserver.*"})
+          > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -71,7 +74,9 @@ groups:
 
       - alert: KvserverSpaceOut
         expr: >-
-          etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"} / etcd_server_quota_backend_bytes{job=~"kvserver.*"} > 0.95
+          (kvserver_space_live_ratio{job=~"kvserver.*"}
+          or etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"} / etcd_server_quota_backend_bytes{job=~"kvserver.*"})
+          > 0.95
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -79,12 +84,34 @@ groups:
 
       - alert: KvserverSpaceShrinksFast
         expr: >-
-          predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"}[4h], 4 * 3600)
-          > etcd_server_quota_backend_bytes{job=~"kvserver.*"}
+          (predict_linear(kvserver_space_live_ratio{job=~"kvserver.*"}[4h], 4 * 3600)
+          or predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~"kvserver.*"}[4h], 4 * 3600)
+          / etcd_server_quota_backend_bytes{job=~"kvserver.*"})
+          > 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is full within four hours if it goes on like this."
+
+      - alert: KvserverAlarm
+        expr: max by (job, alarm) (kvserver_alarm_active{job=~"kvserver.*"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster rejects writes: the {{ $labels.alarm }} alarm is raised."
+
+      - alert: KvserverSpaceRejectsWrites
+        expr: sum by (job) (increase(kvserver_space_rejections_total{job=~"kvserver.*"}[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Writes were rejected for lack of space in the last five minutes.
+
+      - alert: KvserverHistoryShort
+        expr: sum by (job) (increase(kvserver_pressure_compactions_total{job=~"kvserver.*"}[10m])) > 20
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: History is compacted several times a minute to make room.
 
       - alert: KvserverCallsFail
         expr: >-

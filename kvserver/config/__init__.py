@@ -113,7 +113,7 @@ class Config(Options):
 
     @property
     def quota_bytes(self) -> int:
-        """Size of the store at which NOSPACE is raised."""
+        """The size limit of the store."""
         return self.quota_backend_bytes or 2 << 30
 
     @property

@@ -756,8 +756,11 @@ class NodeService:
         self._engine.leader.on_leaderless.append(callback)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:
-        """Return whether this member serves: no alarm but the excluded ones, and a leader unless serializable."""
-        for alarm in self._machine.alarms():
+        """Return whether this member serves: no alarm but the excluded ones, and a leader unless serializable.
+
+        The self-clearing space alarm does not count: a load balancer would cut off the workers that make room.
+        """
+        for alarm in self._machine.alarms(lasting_only=True):
             name = "NOSPACE" if alarm.alarm == NOSPACE else "CORRUPT"
             if name not in exclude:
                 return False, f"ALARM {name}"

@@ -128,6 +128,49 @@ tests:
           - exp_labels: {severity: critical, job: kvserver, instance: a}
             exp_annotations: {summary: "a refuses writes soon: 100% of its space is used."}
 
+  - name: history that is compacted in time is no shortage of space
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kvserver", instance="a"}', values: "0+1x300"}
+      - {series: 'etcd_server_quota_backend_bytes{job="kvserver", instance="a"}', values: "300x300"}
+      - {series: 'kvserver_space_live_ratio{job="kvserver", instance="a"}', values: "0.1x300"}
+      - {series: 'kvserver_alarm_active{job="kvserver", instance="a", alarm="NOSPACE"}', values: "0x300"}
+      - {series: 'kvserver_space_rejections_total{job="kvserver", instance="a"}', values: "3x300"}
+      - {series: 'kvserver_pressure_compactions_total{job="kvserver", instance="a"}', values: "0+1x300"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS) or vector(0)', eval_time: 5h, exp_samples: [{labels: "{}", value: 0}]}
+
+  - name: live data fills the memory budget, far below the quota
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kvserver", instance="a"}', values: "10x60"}
+      - {series: 'etcd_server_quota_backend_bytes{job="kvserver", instance="a"}', values: "300x60"}
+      - {series: 'kvserver_space_live_ratio{job="kvserver", instance="a"}', values: "0.9x60"}
+      - {series: 'kvserver_alarm_active{job="kvserver", instance="a", alarm="NOSPACE"}', values: "1x60"}
+      - {series: 'kvserver_space_rejections_total{job="kvserver", instance="a"}', values: "0+5x60"}
+      - {series: 'kvserver_pressure_compactions_total{job="kvserver", instance="a"}', values: "0+5x60"}
+    alert_rule_test:
+      - alertname: KvserverSpaceLow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver, instance: a}
+            exp_annotations: {summary: a has used 90% of its space.}
+      - alertname: KvserverAlarm
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvserver, alarm: NOSPACE}
+            exp_annotations: {summary: "The cluster rejects writes: the NOSPACE alarm is raised."}
+      - alertname: KvserverSpaceRejectsWrites
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver}
+            exp_annotations: {summary: Writes were rejected for lack of space in the last five minutes.}
+      - alertname: KvserverHistoryShort
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver}
+            exp_annotations: {summary: History is compacted several times a minute to make room.}
+
   - name: a member that lags, calls that fail, watchers that hang, connections that are never closed
     interval: 1m
     input_series:

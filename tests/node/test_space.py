@@ -226,6 +226,7 @@ def test_the_alarm_lasts_while_the_store_is_full_also_across_a_restart_and_then_
     fill(shell)
     assert alarms(shell) == [pb.NOSPACE]
     assert shell.machine.alarms(lasting_only=True) == []  # so a backup does not make it permanent
+    assert shell.service.healthy(False, frozenset()) == (True, "")
     shell.defragment()
     shell.settle()
     shell = shell.after_crash()
