@@ -9,8 +9,8 @@ log files anew, and goes on.
 from __future__ import annotations
 
 import asyncio
-import json
 import faulthandler
+import json
 import logging
 import os
 import platform

@@ -79,6 +79,14 @@ class KvError(Exception):
             self.code = code
         super().__init__(self.message)
 
+    def as_result(self) -> KvError:
+        """Return this error without its traceback, to be kept as a value.
+
+        A frame that keeps an error and is part of its traceback is a reference cycle. That would hold the request,
+        which may be megabytes, until the garbage collector runs.
+        """
+        return self.with_traceback(None)
+
 
 class ProtocolError(KvError):
     """Base of the errors that the protocol names: code and text are fixed by the class."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -194,6 +196,23 @@ def test_a_full_store_admits_what_keeps_applications_alive(message: Message, adm
     assert admitted or shell.machine.store.revision == revision
     restarted = shell.after_crash(quota_bytes=1 << 30)  # the log decides, not the flags
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+@pytest.mark.parametrize("operations", [1, 300])
+def test_a_rejected_write_is_freed_without_the_garbage_collector(operations: int) -> None:
+    shell = member()
+    fill(shell)
+    message = txn(*(put_op(b"n/%d" % n) for n in range(operations)))
+    parsed, results = Txn(message), []
+    references = sys.getrefcount(parsed)
+    gc.disable()
+    try:
+        shell.service.txn(message.SerializeToString(), parsed, results.append)
+        shell.settle()
+        assert [type(result) for result in results] == [errors.NoSpaceError]
+        assert sys.getrefcount(parsed) == references
+    finally:
+        gc.enable()
 
 
 def test_leases_count_and_long_ones_leave_room_for_sessions() -> None:

@@ -97,7 +97,7 @@ class EntryApplier:
         except StopIteration as end:
             result: Result = end.value
         except KvError as error:
-            result = error
+            result = error.as_result()
         else:
             return None
         self._long = None
@@ -149,7 +149,7 @@ class JobQueue:
         except StopIteration as end:
             result: Result = end.value
         except KvError as error:
-            result = error
+            result = error.as_result()
         else:
             self._running.append(job)
             return

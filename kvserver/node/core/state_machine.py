@@ -351,7 +351,7 @@ class StateMachine:
         try:
             return applier(data, request)
         except KvError as error:
-            return error
+            return error.as_result()
 
     def apply_unasked(self, entry: Entry) -> Result | Job:
         """Apply one committed entry that nobody here waits for; what :meth:`apply` says holds, but for the answer.
