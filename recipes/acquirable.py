@@ -193,7 +193,7 @@ class Acquirable(Generic[H]):
         if behind is None:
             return "the servers did not answer in time"
         try:
-            owners = await behind.holders(OWNERS_MAX + 1)
+            owners = [item.text for item in await behind.holders(OWNERS_MAX + 1)]
         except ClientError:
             owners = []
         more = " and others" if len(owners) > OWNERS_MAX else ""

@@ -10,7 +10,6 @@ At the end the oldest member waits for the others, one by one, and the others fo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from datetime import timedelta
 from types import TracebackType
@@ -20,17 +19,17 @@ from recipes._base.arguments import check_client, in_seconds, whole_number
 from recipes._parts.body import Body, OnLost
 from recipes._parts.contender import Contender, queue_prefix
 from recipes._parts.holding import Held
+from recipes._parts.leased_range import leased_keys
 from recipes._parts.turn_rules import Admission, group_key
 from recipes._parts.wait_until import wait_until
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.in_time import in_a_hurry
 from recipes.client.keys import to_bytes, to_text
-from recipes.client.txn import CreateRevision, Delete, Get, Put
-from recipes.errors import DeadlineExceededError, NotHeldError, OutcomeUnknownError, UnavailableError
+from recipes.client.retry import is_outage
+from recipes.client.txn import CreateRevision, Delete, Put
+from recipes.errors import ClientError, NotHeldError
 from recipes.session import Attempts, Session
-
-logger = logging.getLogger(__name__)
 
 MEMBERS_MAX = 10_000
 """The most members of a group: whoever makes it complete reads the keys of those who wait."""
@@ -123,22 +122,25 @@ class DoubleBarrier:
         async def look() -> tuple[bool | None, bytes, int]:
             nonlocal held
             while True:
-                inside = await self._client.range(
+                found = await self._client.range(
                     self._place.members_prefix,
                     prefix=True,
                     min_create_revision=after + 1,
                     max_create_revision=last,
                     sort_by="create",
                     limit=2,
-                    keys_only=True,
                 )
+                inside = list(found)
+                if not all(item.lease_id for item in inside):  # data is stored among the members
+                    members = await leased_keys(self._client, self._place.members_prefix)
+                    inside = [item for item in members if after < item.create_revision <= last]
                 others = [item.raw_key for item in inside if item.raw_key != own]
                 if others and inside[0].raw_key == own:
-                    return None, others[0], inside.revision
+                    return None, others[0], found.revision
                 if self._place.held is not None:
                     held = await self._place.release()
                     continue
-                return (None, others[0], inside.revision) if others else (True, b"", inside.revision)
+                return (None, others[0], found.revision) if others else (True, b"", found.revision)
 
         try:
             await wait_until(
@@ -231,28 +233,25 @@ class _Member(Contender):
         Whoever comes last sees everybody, so nobody else has to look. If it dies before it has written, its group is
         not complete any more.
         """
-        attempts = Attempts(self._session)
+        attempts = Attempts(self._session, self.key, on=is_outage)
         while True:
             self._session.check()
             try:
                 come = await self._client.range(self._members, prefix=True, count_only=True, timeout=attempts.timeout)
                 if come.count < self._size:
                     return
-                state = await self._client.txn(
-                    then=[
-                        Get(self._members, prefix=True, sort_by="create", keys_only=True),
-                        Get(self._groups, prefix=True, sort_by="key", descending=True, limit=1),
-                    ],
-                    timeout=attempts.timeout,
+                groups = await self._client.range(
+                    self._groups, prefix=True, descending=True, limit=1, timeout=attempts.timeout
                 )
-                members = [item.create_revision for item in state.range(0)]
-                newest = state.range(1).first
+                queue = await leased_keys(self._client, self._members, timeout=attempts.timeout)
+                members = [item.create_revision for item in queue]
+                newest = groups.first
                 admitted = 0 if newest is None else int(newest.raw_key[len(self._groups) :], 16)
                 waiting = [created for created in members if created > admitted]
                 if len(waiting) < self._size:
                     return
                 await self._client.txn(
-                    when=[CreateRevision(self._groups, prefix=True) < state.revision + 1],  # nobody else admitted one
+                    when=[CreateRevision(self._groups, prefix=True) < groups.revision + 1],  # nobody else admitted one
                     then=[
                         Put(group_key(self._groups, waiting[self._size - 1]), str(admitted)),
                         # Groups whose last member was created before the oldest that is left: all have gone.
@@ -260,6 +259,5 @@ class _Member(Contender):
                     ],
                     timeout=attempts.timeout,
                 )
-            except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; looking again", self.key, error)
-                await attempts.pause()
+            except ClientError as error:
+                await attempts.after(error)

@@ -19,6 +19,7 @@ from recipes._base.models import Storable, to_value
 from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
 from recipes._parts.holding import Held
+from recipes._parts.leased_range import oldest_leased
 from recipes._parts.mirror import Change, Mirror
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
@@ -193,8 +194,8 @@ class Election:
 
     async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return who leads now, None when nobody does."""
-        result = await self._client.range(self._prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)
-        return None if result.first is None else Leader(result.first)
+        item = await oldest_leased(self._client, self._prefix, timeout=timeout)
+        return None if item is None else Leader(item)
 
     async def observe(self) -> AsyncGenerator[Leader | None, None]:
         """Follow who leads: yields the present leader, or None, at once, then each change and each proclamation.
@@ -252,7 +253,7 @@ class _Observer:
                 change.key == first.key or (change.new is not None and _created(change.new) < _created(first))
             ):
                 self._first = None
-            if change.new is None:
+            if change.new is None or not change.new.lease:  # a key without a lease is data
                 self._candidates.pop(change.key, None)
             else:
                 self._candidates[change.key] = change.new

@@ -16,6 +16,7 @@ from recipes._base.arguments import check_client
 from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
 from recipes._parts.holding import Held
+from recipes._parts.leased_range import leased_keys, oldest_leased
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
@@ -46,7 +47,8 @@ class Lock(Acquirable[HeldLock]):
         reentrant: The task that holds it may acquire it again; it is released with the outermost.
 
     Names form no tree: a lock "a" also waits for locks whose names begin with "a/", as with the other programs that
-    speak this layout. Do not put one lock's name below another's.
+    speak this layout. Do not put one lock's name below another's, nor any other leased key. Keys without a lease,
+    such as "a/status", are data and do not affect the lock.
 
     ::
 
@@ -90,9 +92,8 @@ class Lock(Acquirable[HeldLock]):
 
     async def holder(self, *, timeout: float | timedelta | None = None) -> KeyValue | None:
         """Return the key of who holds the lock now, whoever that is; its value is the owner's text, None when free."""
-        result = await self._client.range(self._prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)
-        return result.first
+        return await oldest_leased(self._client, self._prefix, timeout=timeout)
 
     async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of those that wait, in the order in which they will get the lock."""
-        return (await self._client.range(self._prefix, prefix=True, sort_by="create", timeout=timeout))[1:]
+        return (await leased_keys(self._client, self._prefix, timeout=timeout))[1:]

@@ -14,11 +14,11 @@ from weakref import WeakSet
 from recipes._base.arguments import check_client
 from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
+from recipes._parts.leased_range import leased_keys
 from recipes._parts.turn_rules import Exclusive
 from recipes.acquirable import Acquirable, HoldOptions
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
-from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.lock import HeldLock
 from recipes.session import Session
@@ -101,11 +101,7 @@ class RWLock:
 
     async def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
-        sides = await self._client.txn(
-            then=[Get(queue_prefix(self._base + side), prefix=True) for side in (b"read", b"write")],
-            timeout=timeout,
-        )
-        return sorted((item for index in (0, 1) for item in sides.range(index)), key=lambda item: item.create_revision)
+        return await leased_keys(self._client, self._base + b"read/", self._base + b"write/", timeout=timeout)
 
     def __repr__(self) -> str:
         return f"RWLock({self.name!r})"

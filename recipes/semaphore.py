@@ -13,6 +13,7 @@ from recipes._base.arguments import check_client, whole_number
 from recipes._parts.body import OnLost
 from recipes._parts.contender import Contender, queue_prefix
 from recipes._parts.holding import Held
+from recipes._parts.leased_range import leased_keys
 from recipes._parts.turn_rules import Permits
 from recipes.acquirable import Acquirable
 from recipes.client.client import Client
@@ -88,5 +89,4 @@ class Semaphore(Acquirable[HeldPermit]):
         return (await self._queue(timeout))[self.permits :]
 
     async def _queue(self, timeout: float | timedelta | None) -> list[KeyValue]:
-        prefix = queue_prefix(self._permits_name)
-        return list(await self._client.range(prefix, prefix=True, sort_by="create", timeout=timeout))
+        return await leased_keys(self._client, queue_prefix(self._permits_name), timeout=timeout)

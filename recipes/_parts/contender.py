@@ -7,7 +7,8 @@ of the others; many waiters of one client count instead (:mod:`recipes._parts.co
 The create revision of a contender's key is its fencing token.
 
 This is the layout of etcd's ``concurrency`` package, of ``etcdctl lock`` and ``elect`` and of the servers' own lock and
-election services, which order by create revision below the same prefix; all of them can contend for one name.
+election services, which order by create revision below the same prefix; all of them can contend for one name. Unlike
+those, a contender skips keys without a lease, which are data (:mod:`recipes._parts.leased_range`).
 
 Rules that keep it right, whatever is cancelled, lost or delayed:
 
@@ -35,23 +36,23 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of
 from recipes._parts.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes._parts.leased_key import LeasedKey, WakeSink
-from recipes._parts.turn_rules import Exclusive, Obstacle, newest
+from recipes._parts.leased_range import compare_leases, leased_keys, oldest_leased
+from recipes._parts.turn_rules import UNKNOWN, Before, Exclusive, Obstacle, newest
 from recipes.client.client import Client
 from recipes.client.clock import SessionState, now
 from recipes.client.keys import to_bytes
+from recipes.client.retry import is_outage, is_transient
 from recipes.client.safe_writes import shielded
-from recipes.client.txn import CreateRevision, Delete, Get, Txn
-from recipes.client.types import RangeResult, unnamed_leases
+from recipes.client.txn import CreateRevision, Delete, Get, Lease, Txn
+from recipes.client.types import KeyValue, RangeResult, unnamed_leases
 from recipes.client.watch import WatchSpec
 from recipes.errors import (
     ClientError,
     CompactedError,
-    DeadlineExceededError,
     LeaseNotFoundError,
     OutcomeUnknownError,
     RecipeError,
     SessionLostError,
-    UnavailableError,
     may_have_written,
 )
 from recipes.session import Attempts, Session, attempt_seconds
@@ -114,6 +115,7 @@ class Contender(LeasedKey):
         self._turn = Exclusive(self._prefix) if turn is None else turn
         self._obstacle: Obstacle | None = None
         self._obstacle_revision = 0
+        self._saw_data = False
         self._unknown = 0  # attempts to join whose answer was lost, and that may arrive yet
         self._entering = False  # whether the key may exist
         self._writing: asyncio.Task[Any] | None = None
@@ -154,34 +156,45 @@ class Contender(LeasedKey):
         self._follow(self._obstacle_revision)
         return holds
 
-    def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], counts: bool) -> None:
-        """Add the reads of one that arrives to a txn; the servers count a queue much faster than they sort it."""
-        if counts or self._is_mutex:  # hot: copying is several times faster than building
-            read = add().request_range
-            read.CopyFrom(_COUNT if counts else _NEWEST)
-            read.key = prefix = self._client.namespace + self._prefix
-            read.range_end = prefix_end(prefix)
-        else:
-            for get in self._turn.before():
-                add().CopyFrom(get.encode(self._client.namespace))
+    def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
+        """Add the reads of one that arrives to a txn. Hot: copying a message is several times faster than building it.
 
-    def _first_obstacle(self, counts: bool, answers: Sequence[rpc_pb2.ResponseOp]) -> Obstacle | None:
-        """Return what is in the way, given the answers to :meth:`_add_first_look`."""
-        if counts:
-            return self._turn.behind(answers[0].response_range.count)
-        if self._is_mutex and not answers[0].response_range.kvs:
-            return None
+        The servers count a queue much faster than they sort it. A crowd skips even the check for data in the count.
+        """
+        turn, namespace = self._turn, self._client.namespace
+        for rival in turn.rivals if turn.reads_queue else ():
+            start = namespace + rival
+            end = prefix_end(start)
+            if crowded or turn.stride:
+                read = add().request_range
+                read.CopyFrom(_COUNT)
+                if not crowded:
+                    compare_leases(add().request_txn, start, end, leased=True)
+            else:
+                free = add().request_txn
+                compare_leases(free, start, end, leased=False)
+                read = free.failure.add().request_range
+                read.CopyFrom(_NEWEST)
+            read.key, read.range_end = start, end
+
+    def _first_obstacle(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Obstacle | None:
+        """Return what is in the way, given the responses to :meth:`_add_first_look`."""
+        turn = self._turn
+        if crowded or turn.stride:
+            obstacle = turn.behind(responses[0].response_range.count)
+            return obstacle if obstacle is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
         cut = len(self._client.namespace)
-        return self._turn.obstacle([RangeResult(answer.response_range, cut) for answer in answers], self.token)
+        before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
+        return UNKNOWN if _has_data(before) else turn.obstacle(before, self.token)
 
     async def _enter(self, seconds: float | None) -> bool:
-        attempts = Attempts(self._session, seconds=seconds)
+        attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds)
         turn, namespace = self._turn, self._client.namespace
-        counts = turn.stride > 0 or (self._is_mutex and is_crowded(self._client, self._prefix))
+        crowded = (self._is_mutex or turn.stride > 0) and is_crowded(self._client, self._prefix)
         request = self._if_unchanged()
         for term in turn.terms:
             request.compare.append(term.encode(namespace))
-        self._add_first_look(request.success.add, counts)
+        self._add_first_look(request.success.add, crowded=crowded)
         self._with_put(request)
         while True:
             self._session.check()
@@ -199,24 +212,16 @@ class Contender(LeasedKey):
                 continue
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
-            except OutcomeUnknownError as error:
-                self._unknown += 1
-                if attempts.over:
-                    raise
-                logger.info("%s: %s; asking again", self.key, error)
-            except (UnavailableError, DeadlineExceededError) as error:
-                if attempts.over:
-                    self._entering = self._unknown > 0
-                    raise
-                logger.info("%s: %s; trying again", self.key, error)
             except RecipeError as error:
-                # Refused: there is nothing to take back, unless the key was what filled the store.
-                self._entering = self._unknown > 0 or may_have_written(error)
-                raise
-            await attempts.pause()
+                self._unknown += isinstance(error, OutcomeUnknownError)
+                if attempts.over or not is_outage(error):
+                    # There is nothing to take back, unless a response was lost or the key was what filled the store.
+                    self._entering = self._unknown > 0 or may_have_written(error)
+                    raise
+                await attempts.backoff(error)
         if result.succeeded:
             self.token = self._obstacle_revision = result.header.revision
-            self._obstacle = self._first_obstacle(counts, result.responses[:-1])
+            self._obstacle = self._first_obstacle(result.responses[:-1], crowded=crowded)
             return self._obstacle is None
         # An earlier attempt, whose answer was lost, has made the key; others may wait behind it already.
         self._unknown -= 1
@@ -242,9 +247,12 @@ class Contender(LeasedKey):
             self._session.check()
             try:
                 # Nobody came since the revision at which it was seen to be free; at first, nobody at all.
-                nobody = [CreateRevision(prefix, prefix=True) < revision + 1 for prefix in turn.rivals]
+                nobody = [
+                    CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
+                    for prefix in turn.rivals
+                ]
                 request = self._with_put(Txn([*nobody, *turn.terms]).message(self._client.namespace))
-                self._add_first_look(request.failure.add, turn.stride > 0)
+                self._add_first_look(request.failure.add, crowded=False)
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
@@ -259,9 +267,13 @@ class Contender(LeasedKey):
             if result.succeeded:
                 self.token = result.header.revision
                 return True
-            if self._first_obstacle(turn.stride > 0, result.responses) is not None:
-                self._entering = False
+            self._entering = False
+            obstacle = self._first_obstacle(result.responses, crowded=False)
+            if obstacle is UNKNOWN:
+                obstacle = turn.behind(len(await leased_keys(self._client, *turn.rivals, timeout=attempts.timeout)))
+            if obstacle is not None:
                 return False
+            self._entering = True
             revision = result.header.revision
 
     # waiting
@@ -289,15 +301,19 @@ class Contender(LeasedKey):
     async def _wait(self, countdown: Countdown) -> bool:
         """Wait for the turn; return whether it was counted, so that no read has shown that the key still exists."""
         stride = self._turn.stride
+        if countdown.has_data and self._obstacle is not None and self._obstacle.departures:
+            self._obstacle = UNKNOWN
         while (obstacle := self._obstacle) is not None:
             counts = obstacle.departures > 0 and (not stride or countdown.pays(obstacle.departures, stride))
             if counts:
                 if await self._count(countdown, obstacle.departures):
                     return True
-            elif (watched := await self._landmark() if obstacle.departures else obstacle) is not None:
+            elif (watched := await self._landmark() if obstacle.departures else obstacle) is not UNKNOWN:
                 self._follow(self._obstacle_revision)
                 await self._until_gone(watched, self._obstacle_revision)
             self._obstacle, self._obstacle_revision = await self._look()
+            if self._saw_data:
+                countdown.saw_data()
             if counts and self._obstacle is None:
                 countdown.doubt()
         return False
@@ -314,50 +330,63 @@ class Contender(LeasedKey):
             countdown.remove(waiter)
         return waiter.departures <= 0
 
-    async def _landmark(self) -> Obstacle | None:
-        """Return the waiter that stood a stride before this one when it joined; None if the servers cannot tell now."""
+    async def _landmark(self) -> Obstacle:
+        """Return the waiter that stood a stride before this one when it joined, or ``UNKNOWN``."""
         namespace = self._client.namespace
         read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
         try:
             answer = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
         except ClientError as error:  # compacted, as a rule; a failure that lasts is raised by the look
             logger.info("%s: %s; looking at the queue", self.key, error)
-            return None
-        return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True) if answer.kvs else None
+            return UNKNOWN
+        if not answer.kvs or not all(kv.lease for kv in answer.kvs):
+            return UNKNOWN
+        return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True)
 
     async def _look(self) -> tuple[Obstacle | None, int]:
         """Return what is in the way, and as of which revision; the same read proves that this key exists."""
-        attempts = Attempts(self._session)
+        attempts = Attempts(self._session, self.key, on=is_outage)
+        turn = self._turn
         while True:
-            self._session.check()
             try:
-                result = await self._client.txn(
-                    when=[CreateRevision(self.key) == self.token],
-                    then=self._turn.before(self.token - 1),
-                    timeout=attempts.timeout,
-                )
-            except (UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; trying again", self.key, error)
-                await attempts.pause()
-                continue
-            if not result.succeeded:
-                raise self._lost("its key was deleted while it waited")
-            self._session.check()
-            before = [result.range(index) for index in range(len(result.responses))]
-            return self._turn.obstacle(before, self.token), result.revision
+                before, revision = await self._read(turn.before(self.token - 1), attempts.timeout)
+                if turn.reads_queue and _has_data(before):
+                    return await self._look_past_data(attempts), revision
+                return turn.obstacle(before, self.token), revision
+            except ClientError as error:
+                await attempts.after(error)
+
+    async def _look_past_data(self, attempts: Attempts) -> Obstacle | None:
+        """Return what is in the way. It takes several reads, so their result is of no single revision."""
+        self._saw_data = True
+        queue = await leased_keys(self._client, *self._turn.rivals, timeout=attempts.timeout)
+        before = [item for item in reversed(queue) if item.create_revision < self.token]
+        obstacle = self._turn.obstacle([before], self.token)
+        if obstacle is None:
+            await self._read([], attempts.timeout)
+            return None
+        return replace(obstacle, departures=0)  # counting might take a deletion twice: look again after each
+
+    async def _read(self, reads: Sequence[Get], timeout: float) -> tuple[Before, int]:
+        """Return the results of some reads and their revision, at which this contender's key exists."""
+        self._session.check()
+        result = await self._client.txn(when=[CreateRevision(self.key) == self.token], then=reads, timeout=timeout)
+        if not result.succeeded:
+            raise self._lost("its key was deleted while it waited")
+        self._session.check()
+        return [result.range(index) for index in range(len(reads))], result.revision
 
     async def _announce(self) -> int:
         """Write this contender's key anew, which wakes who sleeps behind it; return the revision."""
-        attempts = Attempts(self._session)
+        attempts = Attempts(self._session, self.key, on=is_outage)
         while True:
             self._session.check()
             try:
                 result = await self._client.rpc.kv.txn(self._with_put(self._if_unchanged()), timeout=attempts.timeout)
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
-            except (OutcomeUnknownError, UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; trying again", self.key, error)  # writing it twice is harmless
-                await attempts.pause()
+            except ClientError as error:
+                await attempts.after(error)  # writing it twice is harmless
                 continue
             if not result.succeeded:
                 raise self._lost("its key was deleted while it waited")
@@ -403,13 +432,15 @@ class Contender(LeasedKey):
         if state is SessionState.LOST:
             self._woken(None)
 
-    async def holders(self, most: int) -> list[str]:
-        """Return the values of the keys of those that hold, ``most`` at most; for a message, so soon or not at all."""
-        limit = min(most, self._turn.places)
-        reads = [Get(prefix, prefix=True, sort_by="create", limit=limit) for prefix in self._turn.rivals]
-        result = await self._client.txn(then=reads, timeout=HOLDERS_SECONDS)
-        found = [item for index in range(len(reads)) for item in result.range(index)]
-        return [item.text for item in sorted(found, key=lambda item: item.create_revision)[:limit]]
+    async def holders(self, most: int) -> list[KeyValue]:
+        """Return the keys of those that hold, ``most`` at most; for a message, so soon or not at all."""
+        turn = self._turn
+        if turn.places > 1:
+            found = await leased_keys(self._client, *turn.rivals, timeout=HOLDERS_SECONDS)
+        else:
+            firsts = [await oldest_leased(self._client, rival, timeout=HOLDERS_SECONDS) for rival in turn.rivals]
+            found = sorted((item for item in firsts if item is not None), key=lambda item: item.create_revision)
+        return found[: min(most, turn.places)]
 
     # leaving
 
@@ -447,7 +478,7 @@ class Contender(LeasedKey):
         try:
             result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
         except (ClientError, RuntimeError) as error:
-            logger.info("%s: %s; trying again", self.key, error)
+            logger.info("%s: %s; retrying", self.key, error)
             self._existed = isinstance(error, OutcomeUnknownError)
             return False
         self._entering = False
@@ -459,40 +490,41 @@ class Contender(LeasedKey):
         if self._writing is not None and not self._writing.done():
             await asyncio.gather(self._writing, return_exceptions=True)  # it notes what there is to take back
         condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
-        attempts = Attempts(self._session)
+        attempts = Attempts(self._session, self.key)
         existed = self._existed
         while self._entering and self._session.state is not SessionState.LOST:
             try:
                 result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
-            except OutcomeUnknownError:
-                existed = True  # cannot be known any more; repeating is harmless, the condition names this very key
-            except (UnavailableError, DeadlineExceededError):
-                pass
             except (ClientError, RuntimeError) as error:
-                logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
-                await self._session.close()
+                if not is_outage(error):
+                    logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
+                    await self._session.close()
+                    break
+                # After a lost response that cannot be known. Repeating is harmless: the condition names this very key.
+                existed |= isinstance(error, OutcomeUnknownError)
+                await attempts.backoff(error)
             else:
                 if self._unknown:
                     late = asyncio.get_running_loop().create_task(self._remove_late(result.revision))
                     self._client._core.unfinished.adopt(late, idle=True)
                 return existed or result.succeeded
-            await attempts.pause()
         return existed
 
     async def _remove_late(self, revision: int) -> None:
         """Remove the key again if an attempt whose answer was lost arrives after all."""
         self.deleted = False
         until = now() + LATE_SECONDS
-        attempts = Attempts(self._session, seconds=LATE_SECONDS)
+        attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS)
         self._session.add_listener(self._session_changed)
         try:
             while self._unknown and now() < until and self._session.state is not SessionState.LOST:
                 await self._until_gone(Obstacle(self.key, puts=True), revision)
                 try:
                     result = await self._client.txn(when=[CreateRevision(self.key) > 0], then=[Delete(self.key)])
-                except (UnavailableError, DeadlineExceededError, OutcomeUnknownError) as error:
-                    logger.info("%s: %s; looking again", self.key, error)
-                    await attempts.pause()
+                except ClientError as error:
+                    if not is_transient(error):
+                        raise
+                    await attempts.backoff(error)
                     continue
                 revision = result.revision
                 self._unknown -= result.succeeded
@@ -507,3 +539,7 @@ class Contender(LeasedKey):
         if self._session.state is SessionState.LOST:
             return self._session.lost_error()
         return SessionLostError(f"{self.key.decode(errors='replace')} lost its place: {reason}")
+
+
+def _has_data(before: Before) -> bool:
+    return any(not item.lease_id for found in before for item in found)

@@ -5,7 +5,8 @@ enough keys with a smaller create revision were deleted. A watch tells that, wit
 waiters at once. The waiters of one client share that watch.
 
 Each deletion is counted once at most: a waiter knows up to which revision it has counted. A deletion that is missed
-makes it late, never early; wherever that may have happened, it is told to look at the queue.
+makes it late, never early; wherever that may have happened, it is told to look at the queue. Data that is stored among
+the contenders is counted too and never leaves, so once a waiter has seen some, nobody counts.
 
 Every client that counts hears of every release. So only those count for whom that is cheaper than to sleep and read the
 queue afterwards, see :meth:`Countdown.pays`.
@@ -73,10 +74,13 @@ class Countdown(WatchSink):
 
     Attributes:
         waiting: How many wait, whether they count or sleep.
+        has_data: Whether one of them has seen a key without a lease in the queue.
     """
 
     def __init__(self, watches: WatchHub, prefix: bytes, look_seconds: float) -> None:
         self.waiting = 0
+        self.has_data = False
+        self._was_crowded = False
         self._watches = watches
         self._prefix = prefix
         self._look_seconds = look_seconds
@@ -92,6 +96,7 @@ class Countdown(WatchSink):
 
     def add(self, waiter: Waiter) -> None:
         """Count for a waiter until it is removed."""
+        self._was_crowded |= self.waiting >= CROWD
         if self._subscription is None or self._subscription.closed or waiter.revision < self._recent_after:
             self._watch_after(waiter.revision)
         self._waiters[waiter.token] = waiter
@@ -114,6 +119,12 @@ class Countdown(WatchSink):
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters.values():
             waiter.wake(error)
+
+    def saw_data(self) -> None:
+        """Stop all counting: the counts may include data."""
+        if not self.has_data:
+            self.has_data = True
+            self.doubt()
 
     def on_failed(self, error: ClientError) -> None:
         self.doubt(error)
@@ -157,7 +168,9 @@ class Countdown(WatchSink):
         state = (first.token, first.departures)
         if state == before:
             first.wake(None)
-        self._timer = asyncio.get_running_loop().call_later(self._look_seconds / 2, self._check_progress, state)
+        # Who joins a crowd counts without checking for data, so the first stall is examined promptly.
+        seconds = self._look_seconds / (40 if self._was_crowded and state != before else 2)
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 
 
 _countdowns: dict[tuple[WatchHub, bytes], Countdown] = {}
@@ -167,7 +180,7 @@ after_fork_in_child(_countdowns.clear)
 def is_crowded(client: Client, prefix: bytes) -> bool:
     """Return whether so many of a client wait in a queue that any further one counts."""
     countdown = _countdowns.get((client._core.watches, client.namespace + prefix))
-    return countdown is not None and countdown.waiting >= CROWD
+    return countdown is not None and countdown.waiting >= CROWD and not countdown.has_data
 
 
 @contextmanager

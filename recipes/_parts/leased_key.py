@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
@@ -18,12 +17,8 @@ from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import (
     ClientError,
     CompactedError,
-    DeadlineExceededError,
-    UnavailableError,
 )
 from recipes.session import Attempts, Session
-
-logger = logging.getLogger(__name__)
 
 Wake: TypeAlias = Callable[[ClientError | None], None]
 """Is told that something has happened, or why nothing more can be told."""
@@ -142,13 +137,12 @@ class LeasedKey:
 
         Outages are waited out. Return the revision of the reading, 0 when the session ended before.
         """
-        attempts = Attempts(self._session)
+        attempts = Attempts(self._session, self.key)
         while self._session.state is not SessionState.LOST:
             try:
                 result = await self._client.range(self.key, keys_only=True, timeout=attempts.timeout)
-            except (UnavailableError, DeadlineExceededError) as error:
-                logger.info("%s: %s; trying again", self.key, error)
-                await attempts.pause()
+            except ClientError as error:
+                await attempts.after(error)
                 continue
             if result.first is None or result.first.create_revision != self.token:
                 self._own_key_gone()

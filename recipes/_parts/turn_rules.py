@@ -1,6 +1,6 @@
 """Whose turn it is: when a contender in a queue holds, and what it waits for until then.
 
-A queue is a set of keys ordered by create revision (:mod:`recipes._parts.contender`). A lock, the two sides of a
+A queue is a set of leased keys ordered by create revision (:mod:`recipes._parts.contender`). A lock, the two sides of a
 read-write lock and a semaphore differ only in how the keys *before* one's own decide:
 
 - :class:`Exclusive` holds when none of its rivals is before, and waits for the deletion of the nearest: every contender
@@ -17,12 +17,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from kvserver.proto.conventions import prefix_end
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Get, Put, Value, Version
-from recipes.client.types import KeyValue, RangeResult
+from recipes.client.types import KeyValue
 from recipes.errors import OutcomeUnknownError, SizeConflictError
+
+Before: TypeAlias = Sequence[Sequence[KeyValue]]
+"""The keys found by each read of :meth:`Exclusive.before`."""
 
 STRIDE_MAX = 16
 """So many waiters of different clients can get their permits at once; as many clients are told of each release."""
@@ -45,6 +49,10 @@ class Obstacle:
     departures: int = 0
 
 
+UNKNOWN = Obstacle(b"")
+"""Data is stored among the contenders, so it takes another look to tell what is in the way."""
+
+
 class Exclusive:
     """Holds when no rival is before.
 
@@ -56,11 +64,13 @@ class Exclusive:
         stride: How many waiters at the front count who leaves, instead of watching one key.
         announces: Whether a contender that waited writes its key anew when it holds, for those behind it.
         terms: Conditions under which one may join at all.
+        reads_queue: Whether :meth:`before` reads the rivals' keys, among which data may be stored.
     """
 
     places = 1
     stride = 0
     announces = False
+    reads_queue = True
     terms: tuple[Compare, ...] = ()
 
     def __init__(self, *rivals: bytes) -> None:
@@ -70,7 +80,7 @@ class Exclusive:
         """Return the reads that show who is before: created up to ``revision``, or at all when it is 0."""
         return [newest(prefix, revision, 1) for prefix in self.rivals]
 
-    def obstacle(self, before: Sequence[RangeResult], token: int) -> Obstacle | None:
+    def obstacle(self, before: Before, token: int) -> Obstacle | None:
         """Return what to wait for, None when it is the contender's turn.
 
         Args:
@@ -127,7 +137,7 @@ class Permits(Agreed):
     def before(self, revision: int = 0) -> list[Get]:
         return [newest(self.rivals[0], revision, self._size + self.stride)]
 
-    def obstacle(self, before: Sequence[RangeResult], token: int) -> Obstacle | None:
+    def obstacle(self, before: Before, token: int) -> Obstacle | None:
         (found,) = before
         if len(found) < self._size + self.stride:
             return self.behind(len(found))
@@ -149,6 +159,8 @@ class Admission(Agreed):
             revisions, and up to the second.
     """
 
+    reads_queue = False
+
     def __init__(self, prefix: bytes, size: int, size_key: bytes, what: str, groups: bytes) -> None:
         super().__init__(prefix, size, size_key, what)
         self._groups = groups
@@ -160,8 +172,8 @@ class Admission(Agreed):
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]
 
-    def obstacle(self, before: Sequence[RangeResult], token: int) -> Obstacle | None:
-        group = before[0].first if before else None
+    def obstacle(self, before: Before, token: int) -> Obstacle | None:
+        group = before[0][0] if before and before[0] else None
         if group is None:
             return Obstacle(group_key(self._groups, token), prefix_end(self._groups), puts=True)
         self.group = (int(group.text), int(group.raw_key[len(self._groups) :], 16))
@@ -194,16 +206,8 @@ async def agree_on_size(client: Client, key: bytes, size: int, what: str, *, tim
 
 
 def newest(prefix: bytes, revision: int, limit: int) -> Get:
-    """Return the read of the keys created last, up to ``revision`` if it is not 0, the newest first."""
-    return Get(
-        prefix,
-        prefix=True,
-        max_create_revision=revision,
-        sort_by="create",
-        descending=True,
-        limit=limit,
-        keys_only=True,
-    )
+    """Return the read of the keys created last, up to ``revision`` if it is not 0, the newest first; with leases."""
+    return Get(prefix, prefix=True, max_create_revision=revision, sort_by="create", descending=True, limit=limit)
 
 
 def _created(item: KeyValue) -> int:

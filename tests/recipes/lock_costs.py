@@ -15,6 +15,10 @@ from recipes.client.channel import Channel
 from recipes.client.watch import WatchHub
 
 
+def _keys_in(txn: rpc_pb2.TxnResponse) -> int:
+    return sum(len(part.response_range.kvs) + _keys_in(part.response_txn) for part in txn.responses)
+
+
 class Costs:
     """Counts for some clients, and stops the clocks that would add to it on a slow machine.
 
@@ -39,8 +43,7 @@ class Costs:
                 if method == "Range":
                     self.keys += len(rpc_pb2.RangeResponse.FromString(answer).kvs)
                 elif method == "Txn":
-                    parts = rpc_pb2.TxnResponse.FromString(answer).responses
-                    self.keys += sum(len(part.response_range.kvs) for part in parts)
+                    self.keys += _keys_in(rpc_pb2.TxnResponse.FromString(answer))
             return answer
 
         def count_events(hub: WatchHub, subscription: Any, response: Any) -> None:

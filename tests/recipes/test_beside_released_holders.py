@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from recipes import Client
+from recipes import Client, Session
 from tests.recipes.referee import judged
 from tests.released.checkout import ROOT, SECOND, THIRD, checkout
 
@@ -57,9 +57,9 @@ async def test_each_wakes_the_other_and_only_holders_write(
     processes = list(programs)
     leases: set[int] = set()
     try:
-        async with asyncio.timeout(60), judged(kv) as referee:
-            await kv.put(f"{queue}gate1", "")
-            closed = await kv.put(f"{queue}gate2", "")
+        async with asyncio.timeout(60), judged(kv) as referee, Session(kv, ttl=120) as gate:
+            await kv.put(f"{queue}gate1", "", lease=gate)
+            closed = await kv.put(f"{queue}gate2", "", lease=gate)
             async with kv.watch(queue, prefix=True, start_revision=closed.revision + 1) as arrivals:
                 for number in range(TASKS):
                     for program in programs:

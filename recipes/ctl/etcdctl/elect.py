@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from kvserver.errors import CompactedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes._parts.leased_range import LeaseSearch
 from recipes.ctl.core.arguments import split_program
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.following import next_events
@@ -71,9 +72,14 @@ def _proclamations(
         limit=1,
     )
     answer = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
-    header = answer.header
-    if answer.kvs:
-        leader = answer.kvs[0]
+    header, candidates = answer.header, list(answer.kvs)
+    if candidates and not candidates[0].lease:  # data, stored below the election's name
+        search = LeaseSearch(prefix)
+        while search.pending:
+            search.receive(client.call("KV/Txn", search.request(), rpc_pb2.TxnResponse, timeout))
+        candidates = search.found
+    if candidates:
+        leader = candidates[0]
     else:
         header.revision, leader = _first_leader(client, prefix, header.revision + 1)
     yield header, leader
@@ -95,8 +101,11 @@ def _first_leader(client: Client, prefix: bytes, revision: int) -> tuple[int, kv
         start_revision=revision,
         filters=[rpc_pb2.WatchCreateRequest.NODELETE],
     )
-    pair = next_events(client, request)[0].kv
-    return pair.mod_revision, pair
+    while True:
+        for event in next_events(client, request):
+            if event.kv.lease:
+                return event.kv.mod_revision, event.kv
+            request.start_revision = event.kv.mod_revision + 1
 
 
 def _show(invocation: Invocation, header: rpc_pb2.ResponseHeader, leader: kv_pb2.KeyValue) -> None:

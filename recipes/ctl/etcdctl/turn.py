@@ -17,6 +17,7 @@ from kvserver.proto import rpc_pb2
 from recipes._base.arguments import author
 from recipes._parts.contender import Contender
 from recipes._parts.holding import Held
+from recipes._parts.leased_range import oldest_leased
 from recipes._parts.turn_rules import Exclusive
 from recipes.client.client import Client
 from recipes.client.core import Core
@@ -120,7 +121,7 @@ class Turn:
 
     async def _not_free(self, client: Client, name: bytes) -> CommandError:
         """Return the error that names the holder."""
-        first = (await client.range(name + b"/", prefix=True, sort_by="create", limit=1)).first
+        first = await oldest_leased(client, name + b"/")
         holder = "somebody else" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
