@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from recipes._base.environment import split_user, variables_of
 from recipes.client.settings import ChannelConfig
-from recipes.client.tls import Tls
+from recipes.client.tls import Tls, reloading_context
 
 T = TypeVar("T")
 
@@ -46,12 +46,9 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
         raise ValueError(f"no password for user {user!r}: set ETCDCTL_PASSWORD, or ETCDCTL_USER to name:password")
     files = [read(flag, str, "") or None for flag in ("cacert", "cert", "key")]
     tls: ssl.SSLContext | None = None
-    if any(files) or not read("insecure-transport", _truth, True):
-        tls = Tls(*files).context()
-    if read("insecure-skip-tls-verify", _truth, False):
-        tls = tls or Tls().context()
-        tls.check_hostname = False
-        tls.verify_mode = ssl.CERT_NONE
+    verify = not read("insecure-skip-tls-verify", _truth, False)
+    if any(files) or not read("insecure-transport", _truth, True) or not verify:
+        tls = reloading_context(Tls(*files), verify=verify)
     return ChannelConfig.parse(
         read("endpoints", str, ENDPOINT),
         timeout=read("command-timeout", _seconds, TIMEOUT_SECONDS) if timeout is None else timeout,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from recipes.client.endpoints import Endpoint, parse_endpoints
-from recipes.client.tls import Tls, offer_http2
+from recipes.client.tls import Tls, offer_http2, reloading_context
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class ChannelConfig:
         always = tls is not None
         if isinstance(tls, Tls):
             name = tls.server_name
-            tls = tls.context()
+            tls = reloading_context(tls)
         elif tls is None and any(endpoint.tls for endpoint in parsed):
             tls = Tls().context()
         elif tls is not None and not isinstance(tls, ssl.SSLContext):

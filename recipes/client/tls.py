@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from os import PathLike
+from typing import Any, Self
 
 from kvserver.security.failures import is_authority_unknown, meaning_of
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """How to reach servers over TLS.
+    """How to reach servers over TLS. A client reads files that have changed again for its next connection.
 
     Attributes:
         ca: PEM file of the authorities that the servers' certificates are checked against; the system's when None.
@@ -54,6 +59,81 @@ class Tls:
                     f"belong together ({error.reason})"
                 ) from None
         return context
+
+
+def reloading_context(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
+    """Return a context that follows the files of ``tls``; without ``verify`` it accepts any server.
+
+    Raises:
+        ValueError: as :meth:`Tls.context`.
+    """
+    ca, cert, key = (path and os.path.abspath(path) for path in (tls.ca, tls.cert, tls.key))  # daemons change directory
+
+    def load() -> ssl.SSLContext:
+        context = replace(tls, ca=ca, cert=cert, key=key).context()
+        if not verify:
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    return ReloadingContext(load, (ca, cert, key))
+
+
+class ReloadingContext(ssl.SSLContext):
+    """Makes each connection with a context that is loaded again whenever its files have changed.
+
+    Files that do not load, as halfway through a renewal, leave the previous context in use. Of the settings made on
+    this object only the ALPN protocols count: make all others in ``load``.
+
+    Args:
+        load: Reads the files. What it raises the first time is passed on.
+        paths: The files; empty entries are skipped.
+    """
+
+    def __new__(cls, *_: object) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, load: Callable[[], ssl.SSLContext], paths: Iterable[str | PathLike[str] | None]) -> None:
+        self._load = load
+        self._paths = [path for path in paths if path]
+        self._protocols: list[str] = []
+        self._loaded = self._stamps(), load()  # one attribute, since several threads connect
+
+    def _stamps(self) -> list[tuple[int, int, int] | None]:
+        return [_stamp(path) for path in self._paths]
+
+    def _current(self) -> ssl.SSLContext:
+        (loaded, context), stamps = self._loaded, self._stamps()
+        if stamps != loaded:
+            try:
+                renewed = self._load()
+            except (OSError, ValueError) as error:
+                logger.warning("the changed TLS files do not load, so the previous ones stay in use: %s", error)
+            else:
+                context = renewed
+                if self._protocols:
+                    context.set_alpn_protocols(self._protocols)
+            self._loaded = stamps, context
+        return context
+
+    def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
+        self._protocols = list(alpn_protocols)
+        self._loaded[1].set_alpn_protocols(self._protocols)
+
+    def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        return self._current().wrap_socket(*args, **kwargs)
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        return self._current().wrap_bio(*args, **kwargs)
+
+
+def _stamp(path: str | PathLike[str]) -> tuple[int, int, int] | None:
+    """Return what changes with a file's content or permissions, or with the target of a link; None if it is missing."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_ino, max(status.st_mtime_ns, status.st_ctime_ns), status.st_size
 
 
 def accept_what_go_accepts(context: ssl.SSLContext) -> ssl.SSLContext:

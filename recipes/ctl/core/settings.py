@@ -98,18 +98,38 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
     if not (cert or key or cacert) and flags.on("insecure-transport"):
         return None
-    import ssl
-
-    from recipes.client.tls import accept_what_go_accepts, offer_http2
+    from recipes.client.tls import ReloadingContext, offer_http2
 
     if bool(cert) != bool(key):
         raise bad_args(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
+    passphrases: list[str | bytes] = []
+    is_first = True
+
+    def load() -> ssl.SSLContext:
+        try:
+            return _load_context(flags, passphrases, may_ask=is_first)
+        except CommandError as error:
+            if is_first:
+                raise
+            raise ValueError(str(error)) from None
+
+    context = ReloadingContext(load, (cert, key, cacert))
+    is_first = False
+    return offer_http2(context)
+
+
+def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bool) -> ssl.SSLContext:
+    import ssl
+
+    from recipes.client.tls import accept_what_go_accepts
+
+    cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
     context = ssl.create_default_context()
     try:
         if cacert:
             context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace"))
         if cert:
-            _load_pair(context, cert, key)
+            _load_pair(context, cert, key, passphrases, may_ask=may_ask)
     except ssl.SSLError:
         raise bad_args("tls: failed to find any PEM data in certificate input") from None
     except OSError as error:
@@ -119,11 +139,14 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     if flags.on("insecure-skip-tls-verify"):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    return offer_http2(context)
+    return context
 
 
-def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
-    """Load the client's certificate; the passphrase of its key is asked for on a terminal, or piped in."""
+def _load_pair(context: ssl.SSLContext, cert: str, key: str, passphrases: list[str | bytes], *, may_ask: bool) -> None:
+    """Load the client's certificate; the passphrase of its key is asked for on a terminal, or piped in.
+
+    It is kept in ``passphrases``: a renewed key is loaded in the background, where nobody can be asked.
+    """
     import ssl
 
     was_asked = False
@@ -131,6 +154,11 @@ def _load_pair(context: ssl.SSLContext, cert: str, key: str) -> None:
     def passphrase() -> str | bytes:
         nonlocal was_asked
         was_asked = True
+        if may_ask:
+            passphrases.append(ask())
+        return passphrases[0] if passphrases else b""
+
+    def ask() -> str | bytes:
         if _has_terminal():
             from getpass import getpass
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import shutil
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Election, Lock, Session, SessionState, Tls, UnavailableError
 from recipes.client.auth import Permission
+from recipes.ctl.core.settings import tls_context
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.recipes.timeouts import why_unavailable
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -49,6 +52,34 @@ async def test_certificates(server: SecureEtcd, tls: Tls, certificates: Certific
         async with Client(server.client_url, tls=refused, timeout=0.5) as kv:
             with pytest.raises(UnavailableError):
                 await kv.get("k")
+
+
+@pytest.mark.parametrize("source", ["Tls", "environment", "kvctl"])
+async def test_renewed_files_are_read_for_the_next_connection(
+    server: SecureEtcd, certificates: Certificates, tmp_path: Path, source: str, monkeypatch, caplog
+) -> None:
+    stale = Certificates(tmp_path)  # of another CA: neither side accepts the other
+    settings = {"cacert": stale.ca, "cert": stale.client_cert, "key": stale.client_key}
+    if source == "Tls":
+        monkeypatch.chdir(tmp_path)
+        kv = Client(server.client_url, tls=Tls(*(path.name for path in settings.values()), server_name=SERVER_NAME))
+        monkeypatch.chdir(tmp_path.parent)
+    elif source == "environment":
+        for name, value in {**settings, "endpoints": server.client_url, "insecure_skip_tls_verify": "true"}.items():
+            monkeypatch.setenv(f"KVCTL_{name.upper()}", str(value))
+        kv = Client.from_env()
+    else:
+        flags = Mock(given=set(settings), text=lambda name: str(settings[name]), on=lambda _: True)
+        kv = Client(server.client_url, tls=tls_context(flags))
+    async with kv:
+        shutil.copy(certificates.client_cert, stale.client_cert)  # halfway: it does not match the key
+        with pytest.raises(UnavailableError):
+            await kv.get("k", timeout=0.3)
+        await eventually(lambda: "previous ones stay in use" in caplog.text)
+        shutil.copy(certificates.client_key, stale.client_key)
+        shutil.copy(certificates.ca, stale.ca)
+        assert await kv.get("k", timeout=30) is None
+    assert caplog.text.count("previous ones stay in use") == 1
 
 
 async def test_files_that_do_not_fit_are_refused_by_name(certificates: Certificates, tmp_path: Path) -> None:
