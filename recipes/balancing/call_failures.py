@@ -1,41 +1,46 @@
 """Whether an exception says that the called instance is in trouble, for the clients that people call services with.
 
-httpx, aiohttp, grpcio, requests and urllib are known by the names of their exceptions, so none has to be installed. An
-answer with an error status is judged by that: 5xx blames the instance, 4xx the request. A full connection pool, a wrong
-URL and the like are the caller's own trouble.
+The exceptions of httpx, aiohttp, grpcio, requests and urllib are recognised by the names of their classes and bases,
+not of their modules: no library has to be installed, and forks and vendored copies (httpx2, niquests) work too. A
+response with an error status is judged by that: 5xx blames the instance, 4xx the request. A full connection pool, a
+wrong URL and the like are the caller's own trouble.
 """
 
 from __future__ import annotations
 
+from http.client import HTTPException
+
 CONNECTION_ERRORS = frozenset(
     {
-        "httpx.TransportError",
-        "httpcore.NetworkError",
-        "httpcore.TimeoutException",
-        "httpcore.RemoteProtocolError",
-        "aiohttp.ClientConnectionError",
-        "aiohttp.ClientPayloadError",
-        "urllib3.ProtocolError",
-        "urllib3.TimeoutError",
-        "urllib3.MaxRetryError",
-        "http.HTTPException",
+        "TransportError(RequestError)",  # httpx
+        "ConnectError(NetworkError)",  # httpcore
+        "ReadError(NetworkError)",
+        "WriteError(NetworkError)",
+        "ConnectTimeout(TimeoutException)",
+        "ReadTimeout(TimeoutException)",
+        "WriteTimeout(TimeoutException)",
+        "RemoteProtocolError(ProtocolError)",
+        "ClientConnectionError(ClientError)",  # aiohttp
+        "ClientPayloadError(ClientError)",
+        "ProtocolError(HTTPError)",  # urllib3
+        "TimeoutError(HTTPError)",
+        "MaxRetryError(RequestError)",
     }
 )
-"""Base classes, as the library's name and their own: no answer came, or half of one."""
+"""Classes, each with a direct base, which mean that no response came, or half of one."""
 
 CALLERS_ERRORS = frozenset(
     {
-        "httpx.PoolTimeout",
-        "httpx.ProxyError",
-        "httpx.UnsupportedProtocol",
-        "httpx.LocalProtocolError",
-        "httpcore.PoolTimeout",
-        "requests.InvalidURL",
-        "requests.InvalidHeader",
-        "requests.InvalidSchema",
-        "requests.MissingSchema",
-        "requests.ProxyError",
-        "http.InvalidURL",
+        "InvalidHeader(RequestException)",  # requests
+        "InvalidSchema(RequestException)",
+        "InvalidURL(RequestException)",
+        "MissingSchema(RequestException)",
+        "ProxyError(ConnectionError)",
+        "InvalidURL(HTTPException)",  # http.client
+        "LocalProtocolError(ProtocolError)",  # httpx
+        "PoolTimeout(TimeoutException)",
+        "ProxyError(TransportError)",
+        "UnsupportedProtocol(TransportError)",
     }
 )
 """Classes below those above, or below OSError, that blame the caller."""
@@ -53,16 +58,15 @@ def instance_failed(error: BaseException) -> bool:
     >>> instance_failed(ConnectionRefusedError()), instance_failed(TimeoutError()), instance_failed(KeyError("name"))
     (True, True, False)
     """
-    names = {f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(error).__mro__}
-    if "grpc.RpcError" in names:
-        code = getattr(error, "code", None)
-        return getattr(code() if callable(code) else code, "name", "UNKNOWN") in GRPC_FAILURES
+    names = {f"{kind.__name__}({base.__name__})" for kind in type(error).__mro__ for base in kind.__bases__}
+    if "RpcError(Exception)" in names and callable(code := getattr(error, "code", None)):
+        return getattr(code(), "name", "UNKNOWN") in GRPC_FAILURES
     status = _http_status(error)
     if status is not None:
         return status >= 500 and status != NOT_IMPLEMENTED
     if names & CALLERS_ERRORS:
         return False
-    return isinstance(error, OSError | TimeoutError) or not names.isdisjoint(CONNECTION_ERRORS)
+    return isinstance(error, OSError | HTTPException) or not names.isdisjoint(CONNECTION_ERRORS)
 
 
 def _http_status(error: BaseException) -> int | None:
