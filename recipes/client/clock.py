@@ -35,13 +35,17 @@ class LeaseClock:
     Args:
         ttl: Seconds the lease lives from a renewal on.
         sent_at: When the request that made it was sent, in seconds of :func:`now`.
+
+    Attributes:
+        grace: Seconds beyond ttl/2 until a renewal is overdue, where a proxy delays them. The deadline does not move.
     """
 
-    __slots__ = ("_lock", "_reason", "acknowledged_at", "ttl")
+    __slots__ = ("_lock", "_reason", "acknowledged_at", "grace", "ttl")
 
     def __init__(self, ttl: float, sent_at: float) -> None:
         self.ttl = ttl
         self.acknowledged_at = sent_at
+        self.grace = 0.0
         self._reason: str | None = None
         self._lock = threading.RLock()  # a signal's handler may ask while its thread is asking
 
@@ -58,7 +62,7 @@ class LeaseClock:
     @property
     def suspends_at(self) -> float:
         """The moment at which a renewal is overdue."""
-        return self.acknowledged_at + self.ttl / 2
+        return self.acknowledged_at + self.ttl / 2 + self.grace
 
     def acknowledge(self, sent_at: float, ttl: float, now: float) -> SessionState:
         """Take note of a renewal the server acknowledged.

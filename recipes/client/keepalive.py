@@ -3,6 +3,7 @@
 Each lease is renewed every ttl/3, a little earlier by chance so that many do not fall into step. An answer belongs to
 the oldest unanswered request for its lease on the stream. ``etcd grpc-proxy`` renews each lease by its own clock, and
 answers a request only then: where answers come late, the next request is sent just before the proxy's next renewal.
+That clock ticks only twice a second, too coarsely for half of a short ttl: behind the proxy such a lease gets a grace.
 
 When the stream breaks, or a renewal is overdue (SUSPENDED), the stream is made again, on the next endpoint; the lease
 stays. States follow :mod:`recipes.client.clock`.
@@ -24,8 +25,8 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.faults import GrpcError
 from recipes.client.background import end_with_process, lease_loop
-from recipes.client.backoff import Backoff, pause_seconds
 from recipes.client.clock import LeaseClock, SessionState, now
+from recipes.client.retry import Retry, backoff_seconds
 from recipes.errors import ClientError, LeaseNotFoundError
 
 if TYPE_CHECKING:
@@ -46,12 +47,18 @@ PROXY_STEP = 0.8
 """Where in the proxy's interval the next request is sent: one that comes too late for a renewal waits for the next one,
 and one that is too early leaves little time until the lease is overdue."""
 
+PROXY_GRACE_SECONDS = 1.0
+"""How much later than after half of its ttl a lease is overdue behind a proxy; at 90 % of the ttl at the latest."""
+
+_SHORT_TTL_SECONDS = 10  # from this ttl on a proxy's renewals come in time without a grace
+
 CLOSE_SECONDS_MAX = 1.0
 """How long closing waits for revocations under way; the leases expire anyway."""
 
 _REFUSALS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 
 _KEEPALIVE = b"/etcdserverpb.Lease/LeaseKeepAlive"
+_MEMBERS = b"/etcdserverpb.Cluster/MemberList"
 _REVOKE = b"/etcdserverpb.Lease/LeaseRevoke"
 
 
@@ -98,6 +105,8 @@ class KeepaliveHub:
         self._keepers: dict[int, LeaseKeeper] = {}
         self._stream: ClientStream | None = None
         self._task: asyncio.Task[None] | None = None
+        self._is_proxied = False
+        self._detecting: asyncio.Task[None] | None = None  # once for each stream
         self._revoking: set[asyncio.Task[bool]] = set()
 
     # from any thread
@@ -168,6 +177,8 @@ class KeepaliveHub:
             return
         present = now()
         clock = keeper.clock
+        is_short = clock.ttl < _SHORT_TTL_SECONDS
+        clock.grace = min(PROXY_GRACE_SECONDS, 0.4 * clock.ttl) if is_short and self._is_proxied else 0.0
         if self._tell(keeper, clock.state(present)) is SessionState.LOST:
             return
         wake_at = clock.deadline if keeper.state is SessionState.SUSPENDED else clock.suspends_at
@@ -175,6 +186,8 @@ class KeepaliveHub:
             if present >= keeper.due_at:
                 keeper.due_at = present + self._interval(keeper)
                 keeper.unanswered.append(present)
+                if is_short and self._detecting is None:
+                    self._detecting = self._loop.create_task(self._detect_proxy())
                 request = rpc_pb2.LeaseKeepAliveRequest(ID=keeper.lease_id)
                 try:
                     self._stream.send(request.SerializeToString())
@@ -182,6 +195,17 @@ class KeepaliveHub:
                     pass  # the reader sees the end of the stream
             wake_at = min(wake_at, keeper.due_at)
         keeper.timer = self._loop.call_later(max(TIMER_SECONDS_MIN, wake_at - present), self._tick, keeper)
+
+    async def _detect_proxy(self) -> None:
+        """Find out whether the server is ``etcd grpc-proxy``, which lists itself as the only member, with no header."""
+        try:
+            response = await self._channel.unary(_MEMBERS, b"", read_only=True, local=True)
+        except ClientError as error:
+            logger.info("keepalive: %s; not known whether the server is a proxy", error)
+            return
+        self._is_proxied = not rpc_pb2.MemberListResponse.FromString(response).HasField("header")
+        for keeper in list(self._keepers.values()):
+            self._tick(keeper)
 
     def _tell(self, keeper: LeaseKeeper, state: SessionState, *, gone: bool = False) -> SessionState:
         if state is not keeper.state:
@@ -205,7 +229,7 @@ class KeepaliveHub:
                     stream = await self._channel.stream(_KEEPALIVE)
                 except ClientError as error:
                     logger.warning("keepalive: %s", error.message)
-                    await asyncio.sleep(pause_seconds(failures, self._rng))
+                    await asyncio.sleep(backoff_seconds(failures, self._rng))
                     failures += 1
                     continue
                 try:
@@ -219,9 +243,12 @@ class KeepaliveHub:
                         self._pass_over_refused(error)
                 finally:
                     self._stream = None
+                    if self._detecting is not None:
+                        self._detecting.cancel()
+                        self._detecting = None
                     stream.cancel()
                 if self._keepers:
-                    await asyncio.sleep(pause_seconds(failures, self._rng))
+                    await asyncio.sleep(backoff_seconds(failures, self._rng))
                     failures += 1
         finally:
             if self._task is asyncio.current_task():
@@ -293,9 +320,8 @@ def background_hub(channel: Channel) -> KeepaliveHub:
 async def revoke_quietly(channel: Channel, lease_id: int, within_seconds: float) -> bool:
     """Revoke a lease, trying again while the servers are away; return whether it is surely gone."""
     request = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
-    deadline = now() + within_seconds
-    backoff = Backoff()
-    while (remaining := deadline - now()) > 0:
+    retry = Retry(logger, f"revocation of lease {lease_id:x}", seconds=within_seconds)
+    while (remaining := retry.remaining) > 0:
         try:
             # Repeating a revocation is harmless: a revoked lease cannot come back.
             await channel.unary(_REVOKE, request, min(remaining, channel.config.timeout_seconds), read_only=True)
@@ -306,7 +332,7 @@ async def revoke_quietly(channel: Channel, lease_id: int, within_seconds: float)
             if error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED):
                 logger.warning("lease %x could not be revoked: %s", lease_id, error)
                 return False
-            await asyncio.sleep(min(backoff.next(), max(0.0, deadline - now())))
+            await retry.backoff()
         except RuntimeError:
             return False  # the client was closed meanwhile; the lease expires
     return False

@@ -12,6 +12,7 @@ from recipes import Cache, Client, CompactedError, Lock, Session, SessionState
 from recipes.testing import compact, drop_connection
 from tests.recipes.conftest import not_through_proxy
 from tests.support.grpcproxy import GrpcProxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, not_through_proxy("would stand behind another one here")]
 
@@ -72,14 +73,23 @@ async def test_a_watch_of_compacted_history_is_told(proxied: Client, kv: Client)
 async def test_a_session_is_renewed_in_step_with_the_proxy(proxied: Client) -> None:
     """The proxy answers a renewal up to a third of the ttl later, with its own next one.
 
-    It renews on a grid of half seconds. With this ttl a renewal has a second to spare; with a ttl of 4, only 0.07.
+    It renews on a grid of half seconds. With this ttl a renewal needs the grace, and then has 0.8 s to spare.
     """
     states: list[SessionState] = []
-    async with Session(proxied, ttl=13) as session:
+    async with Session(proxied, ttl=5) as session:
         session.add_listener(states.append)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(session.lost.wait(), 28)
+            await asyncio.wait_for(session.lost.wait(), 9)
         assert states == []
+
+
+async def test_only_a_proxy_earns_a_session_a_grace(proxied: Client, kv: Client) -> None:
+    for client, grace in ((proxied, 1.0), (kv, 0.0)):
+        async with Session(client, ttl=9, tied_to_loop=True) as session:
+            hub = session._hub()
+            session.probe()
+            await eventually(lambda hub=hub: hub._detecting is not None and hub._detecting.done())
+            assert session._clock.grace == grace
 
 
 async def test_locks_exclude_each_other(proxied: Client, kv: Client) -> None:
