@@ -1,6 +1,6 @@
 """A harness for testing code that uses the recipes: a node in the process, a cluster beside it, and faults on demand.
 
-In a pytest suite, ``pytest_plugins = ["recipes.testing.plugin"]`` brings ``kv_node``, ``kv`` and ``kv_cluster``.
+In a pytest suite, ``pytest_plugins = ["recipes.testing.plugin"]`` brings fixtures such as ``kv`` and ``sync_kv``.
 Faults are real ones (a revoked lease, a cut connection, a killed member), caused at the moment they are asked for. This
 package may import the server; no other part of the recipes does.
 """

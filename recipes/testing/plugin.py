@@ -1,24 +1,31 @@
 """Fixtures for pytest: ``pytest_plugins = ["recipes.testing.plugin"]`` in a ``conftest.py``.
 
 - ``kv_node``: an :class:`~recipes.testing.EmbeddedNode` for the whole run;
-- ``kv``: a :class:`~recipes.Client` of it, in a namespace of the test's own;
+- ``kv``: a :class:`~recipes.Client` of it, in a namespace of the test's own; needs pytest-asyncio;
+- ``sync_kv``: the same as a :class:`recipes.sync.Client`;
+- ``kv_env``: an empty node of the test's own, to which ``Client.from_env()`` and ``kvctl`` connect;
 - ``kv_cluster``: an :class:`~recipes.testing.EmbeddedCluster` of three members, one for the whole run; what a test did
   to it is undone before the next.
-
-Needs pytest-asyncio.
 """
 
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
-import pytest_asyncio
 
+from recipes._base.environment import PREFIXES
 from recipes.client.client import Client
+from recipes.sync.client import Client as BlockingClient
 from recipes.testing.cluster import EmbeddedCluster
 from recipes.testing.node import EmbeddedNode
+
+try:
+    from pytest_asyncio import fixture as async_fixture
+except ImportError:  # a blocking suite needs no plugin for asyncio
+    from pytest import fixture as async_fixture  # type: ignore[assignment]  # noqa: PT013
 
 _numbers = itertools.count(1)
 
@@ -30,11 +37,35 @@ def kv_node() -> Iterator[EmbeddedNode]:
         yield node
 
 
-@pytest_asyncio.fixture
-async def kv(kv_node: EmbeddedNode) -> AsyncIterator[Client]:
+@pytest.fixture
+def kv_namespace() -> str:
+    """A namespace that no other test uses; that of ``kv`` and ``sync_kv``."""
+    return f"test-{next(_numbers)}/"
+
+
+@async_fixture
+async def kv(kv_node: EmbeddedNode, kv_namespace: str) -> AsyncIterator[Client]:
     """A client below a namespace that no other test uses."""
-    async with kv_node.client(namespace=f"test-{next(_numbers)}/") as client:
+    async with kv_node.client(namespace=kv_namespace) as client:
         yield client
+
+
+@pytest.fixture
+def sync_kv(kv_node: EmbeddedNode, kv_namespace: str) -> Iterator[BlockingClient]:
+    """A blocking client below a namespace that no other test uses."""
+    with BlockingClient(kv_node.endpoint, namespace=kv_namespace, timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
+    """An empty node that the environment names, also to child processes. A developer's own settings are hidden."""
+    for variable in [name for name in os.environ if name.startswith(PREFIXES)]:
+        monkeypatch.delenv(variable)
+    with EmbeddedNode() as node:  # the environment cannot name a namespace, so the node is not shared
+        monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.endpoint)
+        monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "30s")
+        yield node
 
 
 @pytest.fixture(scope="session")

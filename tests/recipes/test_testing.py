@@ -140,3 +140,25 @@ def test_fixtures(pytester: pytest.Pytester) -> None:
     )
     result = pytester.runpytest_inprocess("-o", "asyncio_default_fixture_loop_scope=function")
     result.assert_outcomes(passed=2)
+
+
+def test_blocking_fixtures_need_no_asyncio_plugin(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVCTL_USER", "the-developer")
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeconftest(
+        'import sys; sys.modules["pytest_asyncio"] = None; pytest_plugins = ["recipes.testing.plugin"]'
+    )
+    pytester.makepyfile(
+        """
+        import pytest
+        from recipes.sync import Client
+
+        @pytest.mark.parametrize("number", [1, 2])
+        def test_it(sync_kv, kv_env, number):
+            with Client.from_env() as own:
+                for kv in (sync_kv, own):
+                    assert kv.get("k") is None
+                    kv.put("k", "v")
+        """
+    )
+    pytester.runpytest_subprocess(timeout=120).assert_outcomes(passed=2)

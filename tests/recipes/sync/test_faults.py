@@ -1,0 +1,42 @@
+"""The faults of ``recipes.testing`` on blocking objects."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes.sync import Client, CompactedError, Lock, Session, SessionLostError
+from recipes.testing import compact, drop_connection, expire_session, pause_session, resume_session
+
+SECONDS = 30
+
+
+def test_an_expired_session_loses_its_lock(client: Client) -> None:
+    with pytest.raises(SessionLostError), Lock(client, "jobs", ttl=600) as held:
+        expire_session(held.session)
+    assert not client.txn(when=[held.guard()])
+
+
+def test_a_session_is_renewed_only_while_it_is_not_paused(client: Client) -> None:
+    with Session(client, ttl=600) as session:
+        pause_session(session)
+        client.revoke_lease(session)
+        session.probe()
+        assert not session.lost.wait(0.2)
+        resume_session(session)
+        session.probe()
+        assert session.lost.wait(SECONDS)
+
+
+def test_a_dropped_connection_is_replaced(client: Client) -> None:
+    client.put("k", "v")
+    connection = client._inner._core.channel._connection
+    drop_connection(client)
+    assert client.get("k").text == "v"
+    assert connection.closed
+
+
+def test_compaction(client: Client) -> None:
+    first = client.put("k", "1")
+    assert client.put("k", "2").revision == compact(client)
+    with pytest.raises(CompactedError):
+        client.range("k", revision=first.revision)
