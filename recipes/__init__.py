@@ -16,9 +16,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from recipes._base.lifecycle import Openable, Reader
+    from recipes._parts.holding import Held
+    from recipes.acquirable import Acquirable
     from recipes.balancing import (
         Ejection,
         LeastOutstanding,
+        Outliers,
         Rendezvous,
         RoundRobin,
         Strategy,
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
         ZoneFirst,
     )
     from recipes.barrier import Barrier
-    from recipes.cache import Cache, CacheChange, Changes
+    from recipes.cache import Cache, CacheChange, CacheView, Changes
     from recipes.client.client import Client
     from recipes.client.clock import SessionState
     from recipes.client.tls import Tls
@@ -35,7 +39,7 @@ if TYPE_CHECKING:
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
     from recipes.config.hot import HotConfig
-    from recipes.config.records import ConfigVersion, StagedRelease
+    from recipes.config.records import Action, Audience, ConfigVersion, StagedRelease
     from recipes.config.reports import ConfigRefusal
     from recipes.config.schema import SchemaReport
     from recipes.config.store import ConfigStore
@@ -46,6 +50,7 @@ if TYPE_CHECKING:
     from recipes.election import Election, Leader, Leadership
     from recipes.errors import (
         AcquireTimeoutError,
+        AcquireUnavailableError,
         ClientError,
         CompactedError,
         ConfigConflictError,
@@ -95,10 +100,15 @@ if TYPE_CHECKING:
 
 __all__ = [
     "STM",
+    "Acquirable",
     "AcquireTimeoutError",
+    "AcquireUnavailableError",
+    "Action",
+    "Audience",
     "Barrier",
     "Cache",
     "CacheChange",
+    "CacheView",
     "Changes",
     "Client",
     "ClientError",
@@ -129,6 +139,7 @@ __all__ = [
     "Group",
     "GroupSubscriber",
     "GroupView",
+    "Held",
     "HeldLock",
     "HeldLocks",
     "HeldPermit",
@@ -158,7 +169,9 @@ __all__ = [
     "NotHeldError",
     "NotLeaderError",
     "Once",
+    "Openable",
     "OutcomeUnknownError",
+    "Outliers",
     "Participation",
     "Partition",
     "Partitioner",
@@ -173,6 +186,7 @@ __all__ = [
     "RangeResult",
     "RateLimiter",
     "ReadWriteSide",
+    "Reader",
     "RecipeError",
     "Registration",
     "RegistrationState",
@@ -213,10 +227,15 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Acquirable": "recipes.acquirable",
     "AcquireTimeoutError": "recipes.errors",
+    "AcquireUnavailableError": "recipes.errors",
+    "Action": "recipes.config.records",
+    "Audience": "recipes.config.records",
     "Barrier": "recipes.barrier",
     "Cache": "recipes.cache",
     "CacheChange": "recipes.cache",
+    "CacheView": "recipes.cache",
     "Changes": "recipes.cache",
     "Client": "recipes.client.client",
     "ClientError": "recipes.errors",
@@ -247,6 +266,7 @@ _MODULES = {
     "Group": "recipes.group",
     "GroupSubscriber": "recipes.groupsubscriber",
     "GroupView": "recipes.group",
+    "Held": "recipes._parts.holding",
     "HeldLock": "recipes.lock",
     "HeldLocks": "recipes.multilock",
     "HeldPermit": "recipes.semaphore",
@@ -276,7 +296,9 @@ _MODULES = {
     "NotHeldError": "recipes.errors",
     "NotLeaderError": "recipes.errors",
     "Once": "recipes.once",
+    "Openable": "recipes._base.lifecycle",
     "OutcomeUnknownError": "recipes.errors",
+    "Outliers": "recipes.balancing",
     "Participation": "recipes.doublebarrier",
     "Partition": "recipes.partitioner",
     "Partitioner": "recipes.partitioner",
@@ -291,6 +313,7 @@ _MODULES = {
     "RateLimiter": "recipes.ratelimiter",
     "ReadWriteSide": "recipes.rwlock",
     "QueueFullError": "recipes.errors",
+    "Reader": "recipes._base.lifecycle",
     "RecipeError": "recipes.errors",
     "Registration": "recipes.registration",
     "RegistrationState": "recipes.registration",

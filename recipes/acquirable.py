@@ -23,7 +23,15 @@ from recipes._parts.contender import Contender
 from recipes.client.client import Client
 from recipes.client.forking import keep, tell_after_fork
 from recipes.client.keys import to_text
-from recipes.errors import AcquireTimeoutError, ClientError, NotHeldError, SessionLostError
+from recipes.client.types import KeyValue
+from recipes.errors import (
+    AcquireTimeoutError,
+    AcquireUnavailableError,
+    ClientError,
+    NotHeldError,
+    SessionLostError,
+    UnavailableError,
+)
 from recipes.session import Session, check_ttl
 
 OWNERS_MAX = 3
@@ -160,6 +168,7 @@ class Acquirable(Generic[H]):
         Raises:
             AcquireTimeoutError: the time passed. Its place in the queue is given up, at once or, if the servers do not
                 answer, in the background.
+            AcquireUnavailableError: its subclass, if the cause was an outage and not contention.
             SessionLostError: the session ended while waiting.
             ClientError: the servers refused, or could not be reached.
             RuntimeError: the calling task has it already.
@@ -184,20 +193,27 @@ class Acquirable(Generic[H]):
             async with TimeLimit(timeout, lambda time: f"{self._what} was not acquired in {time}", AcquireTimeoutError):
                 return await self._acquire(who, acquisition, timeout)
         except AcquireTimeoutError as error:
-            raise AcquireTimeoutError(f"{error}; {await self._why(acquisition.behind)}") from None
+            raise await self._explain(error, acquisition, timeout) from None
         finally:
             self._acquiring -= 1
 
-    async def _why(self, behind: Contender | None) -> str:
-        """Return why acquiring was not over in time."""
-        if behind is None:
-            return "the servers did not answer in time"
+    async def _explain(
+        self, error: AcquireTimeoutError, acquisition: Acquisition, timeout: float | None
+    ) -> AcquireTimeoutError:
+        """Return the timeout with its cause: contention or an outage."""
+        outage = f"{error}; the servers did not answer in time"
+        if acquisition.behind is None:
+            return AcquireUnavailableError(outage) if timeout else AcquireTimeoutError(outage)
         try:
-            owners = [item.text for item in await behind.holders(OWNERS_MAX + 1)]
-        except ClientError:
+            owners = [_owner_of(item) for item in await acquisition.behind.holders(OWNERS_MAX + 1)]
+        except ClientError as failure:
+            # That read has little time, so a busy server may miss its deadline: alone, this is no outage.
+            if isinstance(failure, UnavailableError) or acquisition.was_overdue:
+                return AcquireUnavailableError(outage)
             owners = []
         more = " and others" if len(owners) > OWNERS_MAX else ""
-        return self._WAITED_FOR.format((", ".join(owners[:OWNERS_MAX]) or "somebody else") + more)
+        holders = (", ".join(owners[:OWNERS_MAX]) or "somebody else") + more
+        return AcquireTimeoutError(f"{error}; {self._WAITED_FOR.format(holders)}")
 
     async def try_acquire(self) -> H | None:
         """Acquire if that needs no waiting; return None if it does.
@@ -323,3 +339,10 @@ class Acquirable(Generic[H]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, {'held' if self._holdings else 'not held'})"
+
+
+def _owner_of(item: KeyValue) -> str:
+    """Return a holder's name for a message. A contender's key names its lease; any other is there by mistake."""
+    if item.raw_key.rpartition(b"/")[2].partition(b"-")[0] == b"%x" % item.lease_id:
+        return item.value.decode(errors="replace")
+    return f"the leased key {to_text(item.raw_key)!r}"

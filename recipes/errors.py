@@ -149,6 +149,13 @@ class AcquireTimeoutError(RecipeError, TimeoutError):
     """The time allowed for acquiring or campaigning passed; nothing is left behind."""
 
 
+class AcquireUnavailableError(AcquireTimeoutError, UnavailableError):
+    """The time allowed for acquiring passed while the servers did not respond: an outage, not contention.
+
+    A web handler responds 503 to this, and 409 to any other :class:`AcquireTimeoutError`.
+    """
+
+
 class WaitTimeoutError(RecipeError, TimeoutError):
     """What was waited for did not come in the time allowed. Nothing is lost by it: one may wait again."""
 

@@ -40,9 +40,10 @@ class Acquisition:
         session: What keeps the places.
         places: Those that were entered, or may have been.
         behind: The last place at which it had to wait, None while there was none.
+        was_overdue: Whether the session's renewal was overdue when the acquisition was abandoned.
     """
 
-    __slots__ = ("_client", "_own", "_until", "_waits", "behind", "places", "session")
+    __slots__ = ("_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
 
     def __init__(self, client: Client, shared: Session | None, ttl: int, *, waits: bool) -> None:
         self._client = client
@@ -55,6 +56,7 @@ class Acquisition:
         self.session = shared
         self.places: list[Contender] = []
         self.behind: Contender | None = None
+        self.was_overdue = False
 
     async def take(self, contenders: Contenders, timeout: float | None, *, spare: bool) -> bool:
         """Take every place; return False, with none taken, if it would have to wait and is not to.
@@ -107,6 +109,7 @@ class Acquisition:
 
     async def abandon(self) -> None:
         """Undo what :meth:`take` did before it failed."""
+        self.was_overdue = self.session.state is not SessionState.CONNECTED
         for place in self.places:
             place.stop_following()
         with in_a_hurry(self.behind is None and now() + ATTEMPT_SECONDS_MIN >= self._until):

@@ -23,6 +23,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from recipes import (
         AcquireTimeoutError,
+        AcquireUnavailableError,
+        Action,
+        Audience,
         CacheChange,
         ClientError,
         CompactedError,
@@ -58,6 +61,7 @@ if TYPE_CHECKING:
         NotHeldError,
         NotLeaderError,
         OutcomeUnknownError,
+        Outliers,
         Progress,
         Put,
         PutResult,
@@ -91,9 +95,10 @@ if TYPE_CHECKING:
         WeightedRandom,
         ZoneFirst,
     )
+    from recipes.sync.acquirable import Acquirable
     from recipes.sync.barrier import Barrier
     from recipes.sync.bridge import Event
-    from recipes.sync.cache import Cache, Changes
+    from recipes.sync.cache import Cache, CacheView, Changes
     from recipes.sync.client import Client
     from recipes.sync.consumer import Consumer
     from recipes.sync.counter import Counter
@@ -103,10 +108,12 @@ if TYPE_CHECKING:
     from recipes.sync.election import Election, Leadership
     from recipes.sync.group import Group, GroupView, MemberChanges, Membership
     from recipes.sync.groupsubscriber import Delivery, GroupSubscriber
+    from recipes.sync.holding import Held
     from recipes.sync.hot import HotConfig
     from recipes.sync.idsequence import IdSequence
     from recipes.sync.job import Job
     from recipes.sync.latch import CountDownLatch
+    from recipes.sync.lifecycle import Openable, Reader
     from recipes.sync.lock import HeldLock, Lock
     from recipes.sync.multilock import HeldLocks, MultiLock
     from recipes.sync.once import Once
@@ -126,10 +133,15 @@ if TYPE_CHECKING:
     from recipes.sync.work import Work, Worker, WorkJob, WorkView
 __all__ = [
     "STM",
+    "Acquirable",
     "AcquireTimeoutError",
+    "AcquireUnavailableError",
+    "Action",
+    "Audience",
     "Barrier",
     "Cache",
     "CacheChange",
+    "CacheView",
     "Changes",
     "Client",
     "ClientError",
@@ -161,6 +173,7 @@ __all__ = [
     "Group",
     "GroupSubscriber",
     "GroupView",
+    "Held",
     "HeldLock",
     "HeldLocks",
     "HeldPermit",
@@ -190,7 +203,9 @@ __all__ = [
     "NotHeldError",
     "NotLeaderError",
     "Once",
+    "Openable",
     "OutcomeUnknownError",
+    "Outliers",
     "Participation",
     "Partition",
     "Partitioner",
@@ -205,6 +220,7 @@ __all__ = [
     "RangeResult",
     "RateLimiter",
     "ReadWriteSide",
+    "Reader",
     "RecipeError",
     "Registration",
     "RegistrationState",
@@ -244,8 +260,10 @@ __all__ = [
     "ZoneFirst",
 ]
 _MODULES = {
+    "Acquirable": "recipes.sync.acquirable",
     "Barrier": "recipes.sync.barrier",
     "Cache": "recipes.sync.cache",
+    "CacheView": "recipes.sync.cache",
     "Changes": "recipes.sync.cache",
     "Client": "recipes.sync.client",
     "ConfigStore": "recipes.sync.store",
@@ -261,6 +279,7 @@ _MODULES = {
     "Group": "recipes.sync.group",
     "GroupSubscriber": "recipes.sync.groupsubscriber",
     "GroupView": "recipes.sync.group",
+    "Held": "recipes.sync.holding",
     "HeldLock": "recipes.sync.lock",
     "HeldLocks": "recipes.sync.multilock",
     "HeldPermit": "recipes.sync.semaphore",
@@ -273,6 +292,7 @@ _MODULES = {
     "Membership": "recipes.sync.group",
     "MultiLock": "recipes.sync.multilock",
     "Once": "recipes.sync.once",
+    "Openable": "recipes.sync.lifecycle",
     "Participation": "recipes.sync.doublebarrier",
     "Partition": "recipes.sync.partitioner",
     "Partitioner": "recipes.sync.partitioner",
@@ -280,6 +300,7 @@ _MODULES = {
     "RWLock": "recipes.sync.rwlock",
     "RateLimiter": "recipes.sync.ratelimiter",
     "ReadWriteSide": "recipes.sync.rwlock",
+    "Reader": "recipes.sync.lifecycle",
     "Registration": "recipes.sync.registration",
     "Registry": "recipes.sync.registry",
     "STM": "recipes.sync.stm",

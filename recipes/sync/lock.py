@@ -43,7 +43,8 @@ class Lock(Acquirable[HeldLock]):
         reentrant: The thread that holds it may acquire it again; it is released with the outermost.
 
     Names form no tree: a lock "a" also waits for locks whose names begin with "a/", as with the other programs that
-    speak this layout. Do not put one lock's name below another's.
+    speak this layout. Do not put one lock's name below another's, nor any other leased key. Keys without a lease,
+    such as "a/status", are data and do not affect the lock.
 
     ::
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 import recipes
+import recipes.sync
 import recipes.testing
 
 
@@ -28,6 +31,13 @@ def test_importing_a_lock_is_quick(names: str) -> None:
     loaded = set(done.stdout.split())
     assert "recipes.client.client" in loaded
     assert not later & loaded
+
+
+def test_every_class_of_the_reference_can_be_imported_as_it_says() -> None:
+    reference = (Path(__file__).parents[2] / "docs/reference/recipes.md").read_text()
+    classes = re.findall(r'<a id="recipes\.(?!formats)[\w.]+"></a>\n\n### ([A-Z]\w+)', reference)
+    assert len(classes) > 100
+    assert [name for name in classes if not (hasattr(recipes, name) and hasattr(recipes.sync, name))] == []
 
 
 def test_unknown_names_are_attribute_errors() -> None:

@@ -13,7 +13,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor, first_of
-from recipes.errors import AcquireTimeoutError, UnfinishedError
+from recipes.errors import AcquireTimeoutError, AcquireUnavailableError, UnfinishedError
 from recipes.once import NotBegunError, Once
 
 
@@ -78,6 +78,8 @@ def run(invocation: Invocation) -> None:
         once = Once(client, name, ttl=flags.number("ttl"), retry=flags.on("retry"), timeout=timeout, keep=keep)
         try:
             return await ProgramOnce(once).run(programs, program, kill_after)
+        except AcquireUnavailableError:
+            raise  # an outage, which is reported as such
         except AcquireTimeoutError as error:
             raise CommandError(EXIT_NOT_FREE, str(error)) from None
         except UnfinishedError:

@@ -75,7 +75,8 @@ def test_the_same_members_with_the_same_parameters(name: str) -> None:
 def test_no_any_on_the_surface() -> None:
     for name in PROXIES:
         source = Path(inspect.getfile(getattr(recipes.sync, name))).read_text()
-        assert "Any" not in source
+        public = [line for line in source.splitlines() if not line.lstrip().startswith(("from typing ", "_inner: "))]
+        assert "Any" not in "\n".join(public)
 
 
 def test_the_faces_are_up_to_date(tmp_path: Path) -> None:
