@@ -22,14 +22,14 @@ from dataclasses import dataclass
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._parts.filecache import Snapshot, State
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.keys import to_text
 from recipes.client.listing import list_range
+from recipes.client.retry import Retry, is_transient
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
-from recipes.errors import ClientError, CompactedError, DeadlineExceededError, StoreReplacedError, UnavailableError
+from recipes.errors import ClientError, CompactedError, StoreReplacedError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -319,18 +319,19 @@ class Mirror(WatchSink):
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)
-        backoff = Backoff()
+        retry = Retry(logger, f"mirror of {self._key!r}")
         while not self._closed:
             try:
                 if await self._list_and_take():
                     self.relists += 1
                     return
-            except (UnavailableError, DeadlineExceededError) as error:
-                logger.info("mirror of %r: %s", self._key, error)
             except ClientError as error:
-                self._end_with(error)
-                return
-            await backoff.pause()
+                if not is_transient(error):
+                    self._end_with(error)
+                    return
+                await retry.backoff(error)
+            else:
+                await retry.backoff()
 
 
 def _key_of(event: kv_pb2.Event) -> bytes:

@@ -10,9 +10,9 @@ from typing import TypeVar
 
 from recipes._base.arguments import TimeLimit
 from recipes._parts.contender import LOOK_SECONDS
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
-from recipes.errors import CompactedError, DeadlineExceededError, UnavailableError
+from recipes.client.retry import Retry, is_outage
+from recipes.errors import CompactedError
 
 logger = logging.getLogger(__name__)
 
@@ -44,14 +44,10 @@ async def wait_until(
         ClientError: the servers refused.
     """
     async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
-        backoff = Backoff()
+        retry = Retry(logger, f"waiting, {what}", on=is_outage)
         while True:
-            try:
-                found, key, revision = await look()
-            except (UnavailableError, DeadlineExceededError) as error:
-                logger.info("waiting, %s: %s; trying again", what, error)
-                await backoff.pause()
-                continue
+            found, key, revision = await retry.call(look)
+            retry.reset()
             if found is not None:
                 return found
             async with client.watch(key, start_revision=revision + 1, puts=puts, deletes=deletes) as events:

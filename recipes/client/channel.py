@@ -29,13 +29,13 @@ from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryF
 from recipes._base.lifecycle import result_of
 from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal, wants_login, wants_other_member
 from recipes.client.background import background_loop, on_background_thread
-from recipes.client.backoff import pause_seconds
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
 from recipes.client.healthcheck import ServerHealthCheck
 from recipes.client.loop_end import sweep_at_end
 from recipes.client.pool import Pool
 from recipes.client.refusals import missing_right
+from recipes.client.retry import backoff_seconds
 from recipes.client.settings import ChannelConfig
 from recipes.errors import (
     ClientError,
@@ -215,7 +215,7 @@ class Channel:
         attempt = 0
         while True:
             if failed is not None and attempt > 0:
-                pause = pause_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
+                pause = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
                 if time.monotonic() + pause >= deadline:
                     raise self._error_of(failed, read_only)
                 await asyncio.sleep(pause)
@@ -298,7 +298,7 @@ class Channel:
                     raise client_error(error.code, error.message) from None
             finally:
                 stream.cancel()
-            await asyncio.sleep(pause_seconds(failures, self._rng, RETRY_SECONDS_MAX))
+            await asyncio.sleep(backoff_seconds(failures, self._rng, RETRY_SECONDS_MAX))
             failures += 1
 
     # failures
@@ -391,7 +391,7 @@ class Channel:
         """Try every endpoint once; a pause first when the last round failed."""
         try:
             if self._rounds_failed:
-                await asyncio.sleep(pause_seconds(self._rounds_failed, self._rng))
+                await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng))
             try:
                 connection = await self._pool.connect()
             except UnavailableError as error:

@@ -30,8 +30,8 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.faults import GrpcError
 from recipes._base.remedies import wants_login
-from recipes.client.backoff import pause_seconds
 from recipes.client.forking import keep, notice_fork, tell_after_fork
+from recipes.client.retry import backoff_seconds
 from recipes.client.storeidentity import StoreIdentity
 from recipes.errors import (
     ClientError,
@@ -333,7 +333,7 @@ class WatchHub:
                     self._fail_all(client_error(failure.code, failure.message))
                     return
                 logger.info("watch stream broke: %s", failure.message)
-                await asyncio.sleep(pause_seconds(failures, self._rng))
+                await asyncio.sleep(backoff_seconds(failures, self._rng))
                 failures += 1
         except Exception as error:  # a defect: nobody may wait for ever for events that cannot come
             logger.exception("watch: the reader failed")

@@ -33,12 +33,12 @@ from typing import Self
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import Condition, Openable
-from recipes.client.backoff import Backoff
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.forking import Origin, keep, tell_after_fork
 from recipes.client.in_time import closing, opening
 from recipes.client.keys import to_bytes
+from recipes.client.retry import Retry
 from recipes.client.txn import Delete, Lease, Operation, Put
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -222,10 +222,10 @@ class Registration(Openable):
     # keeping it true
 
     async def _keep(self) -> None:
-        backoff = Backoff()
+        retry = Retry(logger, f"registration of {self._instance}", level=logging.WARNING)
         while self._state is RegistrationState.PENDING:
             if self._is_true() or (not self.healthy and self._session is None):
-                backoff.reset()
+                retry.reset()
                 await self._wishes.wait()
                 continue
             try:
@@ -233,10 +233,11 @@ class Registration(Openable):
                     await self._store()
                 else:
                     await self._withdraw()
+            except LeaseNotFoundError as error:
+                logger.info("registration of %s: %s; taking a new lease", self._instance, error)
+                await retry.backoff()
             except (ClientError, OSError) as error:
-                level = logging.INFO if isinstance(error, LeaseNotFoundError) else logging.WARNING  # a new one is taken
-                logger.log(level, "registration of %s: %s; trying again", self._instance, error)
-                await backoff.pause()
+                await retry.backoff(error)
             except Exception:  # a closed client, or a defect: those who wait must not wait for ever
                 if self._client._core.channel.closed:
                     logger.warning("registration of %s ended with its client: close it before", self._instance)
