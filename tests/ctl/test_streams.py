@@ -268,6 +268,20 @@ def test_elections_take_turns_and_are_observed(server: Server, leader: str, foll
     assert server.kvctl(["get", f"{name}/", "--prefix"]).stdout == b""
 
 
+def test_data_below_the_name_neither_holds_nor_leads(server: Server) -> None:
+    server.kvctl(["put", "orders/status", "paid"])
+    assert server.kvctl(["lock", "orders", "--try", "--", "true"]).code == 0
+    early = server.run("kvctl", "elect", "orders", "-l")
+    server.kvctl(["put", "orders/total", "7"])
+    leader = server.run("kvctl", "elect", "orders", "ada")
+    proclaimed = leader.lines(2)
+    assert b"orders is held by ada" in server.kvctl(["lock", "orders", "--try", "--", "true"]).stderr
+    for observer in (early, server.run("kvctl", "elect", "orders", "-l")):
+        assert observer.lines(2) == proclaimed
+        observer.interrupt()
+    assert leader.interrupt().code == 0
+
+
 @pytest.mark.parametrize("output", ["json", "fields"])
 def test_elect_prints_in_other_formats_as_etcdctl(server: Server, output: str) -> None:
     leader = server.run("kvctl", "elect", f"formats-{output}", "p")
