@@ -98,6 +98,8 @@ class ReloadingContext(ssl.SSLContext):
         self._paths = [path for path in paths if path]
         self._protocols: list[str] = []
         self._loaded = self._stamps(), load()  # one attribute, since several threads connect
+        self.check_hostname = self._loaded[1].check_hostname  # for libraries that ask
+        self.verify_mode = self._loaded[1].verify_mode
 
     def _stamps(self) -> list[tuple[int, int, int] | None]:
         return [_stamp(path) for path in self._paths]

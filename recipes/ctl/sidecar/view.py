@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from recipes._parts.filecache import State
 from recipes._parts.mirror import Change, Mirror
-from recipes.client.backoff import BACKOFF_SECONDS_MAX
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
+from recipes.client.retry import BACKOFF_SECONDS_MAX
 from recipes.ctl.sidecar.backends import service_of
 from recipes.errors import ClientError, StoreReplacedError
 from recipes.formats import ROOT
