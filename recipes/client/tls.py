@@ -95,7 +95,8 @@ class ReloadingContext(ssl.SSLContext):
 
     def __init__(self, load: Callable[[], ssl.SSLContext], paths: Iterable[str | PathLike[str] | None]) -> None:
         self._load = load
-        self._paths = [path for path in paths if path]
+        named = [path for path in paths if path]
+        self._paths = named if all(map(os.path.isfile, named)) else []  # a pipe can be read only once
         self._protocols: list[str] = []
         self._loaded = self._stamps(), load()  # one attribute, since several threads connect
         self.check_hostname = self._loaded[1].check_hostname  # for libraries that ask

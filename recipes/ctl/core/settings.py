@@ -127,7 +127,8 @@ def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bo
     context = ssl.create_default_context()
     try:
         if cacert:
-            context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace"))
+            # An empty text, as of a file that is being rewritten, would select the system's CAs.
+            context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace") or "\n")
         if cert:
             _load_pair(context, cert, key, passphrases, may_ask=may_ask)
     except ssl.SSLError:

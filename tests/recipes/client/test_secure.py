@@ -13,6 +13,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, Election, Lock, Session, SessionState, Tls, UnavailableError
 from recipes.client.auth import Permission
+from recipes.ctl.core.exits import CommandError
 from recipes.ctl.core.settings import tls_context
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.recipes.timeouts import why_unavailable
@@ -80,6 +81,13 @@ async def test_renewed_files_are_read_for_the_next_connection(
         shutil.copy(certificates.ca, stale.ca)
         assert await kv.get("k", timeout=30) is None
     assert caplog.text.count("previous ones stay in use") == 1
+
+
+async def test_an_empty_ca_file_does_not_select_the_systems_cas(tmp_path: Path) -> None:
+    (tmp_path / "ca.pem").touch()
+    flags = Mock(given={"cacert"}, text=lambda name: str(tmp_path / "ca.pem") if name == "cacert" else "")
+    with pytest.raises(CommandError, match="failed to find any PEM data"):
+        tls_context(flags)
 
 
 async def test_files_that_do_not_fit_are_refused_by_name(certificates: Certificates, tmp_path: Path) -> None:
