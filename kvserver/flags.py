@@ -244,8 +244,7 @@ discovery-dial-timeout discovery-request-timeout discovery-keepalive-time discov
 """
 _IGNORED_BOOL = """
 debug enable-grpc-gateway enable-log-rotation enable-pprof enable-v2 distributed-tracing
-experimental-enable-distributed-tracing enable-distributed-tracing experimental-enable-lease-checkpoint
-experimental-enable-lease-checkpoint-persist experimental-memory-mlock memory-mlock
+experimental-enable-distributed-tracing enable-distributed-tracing experimental-memory-mlock memory-mlock
 experimental-set-member-localaddr set-member-localaddr experimental-stop-grpc-service-on-defrag
 stop-grpc-service-on-defrag experimental-txn-mode-write-with-shared-buffer initial-election-tick-advance
 discovery-insecure-transport discovery-insecure-skip-tls-verify
@@ -260,13 +259,13 @@ command line keeps working."""
 FEATURE_GATES: dict[str, str] = {
     "InitialCorruptCheck": "initial-corrupt-check",
     "CompactHashCheck": "compact-hash-check",
+    "LeaseCheckpoint": "lease-checkpoint",
+    "LeaseCheckpointPersist": "lease-checkpoint-persist",
     **dict.fromkeys(
         (
             "AllAlpha",
             "AllBeta",
             "FastLeaseKeepAlive",
-            "LeaseCheckpoint",
-            "LeaseCheckpointPersist",
             "PriorityRequest",
             "SetMemberLocalAddr",
             "StopGRPCServiceOnDefrag",

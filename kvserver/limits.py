@@ -550,6 +550,19 @@ WATCH_REMEMBERED_KEYS = 4096
 LEASE_LIST_SLICE = 500
 """Leases that are sorted or listed in one step: half a millisecond."""
 
+LEASE_GRACE_SECONDS = 60
+"""After a restart or an election, the holder of a lease has at least this long to renew it, or its full TTL if that is
+shorter. Only a lease that is not renewed under the next leader either can be checkpointed with less."""
+
+LEASE_CHECKPOINT_FIRST_SHARE = 0.4
+LEASE_CHECKPOINT_NEXT_SHARE = 0.1
+LEASE_CHECKPOINT_SECONDS = 300.0
+"""A lease is checkpointed when this share of its TTL has passed without renewal, then for each further share of what
+is left, and at least this often (etcd's interval). Clients renew after a third of the TTL."""
+
+LEASE_CHECKPOINTS_AT_SHUTDOWN_MAX = 50_000
+"""Leases that a stopping leader checkpoints, the oldest first: 50 ms of work. The others keep their last checkpoint."""
+
 LEASE_RENEWALS_CACHED = 16_384
 """Leases whose renewals are remembered as bytes: a few hundred bytes each. With more of them in use each is encoded."""
 
@@ -638,7 +651,8 @@ SLOW_REQUEST_SECONDS = 0.3
 """A request that takes longer is logged: etcd's default."""
 
 SIGHTINGS_MAX = 240_000
-"""Seconds with writes whose revision a member remembers, in 5 MB; then the oldest quarter goes, and two days stay."""
+"""Seconds with writes whose revision a member remembers, in 5 MB; then the oldest quarter is thinned to one per hour,
+and two days stay exact."""
 
 SIGHTING_SECONDS_MAX = 0.5
 """A revision that the leader took longer to confirm is not noted with a time: it may no longer be the newest."""

@@ -166,6 +166,7 @@ class Server:
                 service, config.data_path / "member" / "times", assembly.data_dir.pairing.random_id
             )
             revision_times.load()
+            engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
             methods = build_methods(service) | time_methods(service, revision_times)
             metrics = Metrics()
             if config.metrics == "extensive":

@@ -70,11 +70,28 @@ def test_a_flag_at_zero_means_what_its_help_says(flag: str, effect: object) -> N
     assert effect(Config.load([flag], {}))
 
 
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ("", True),
+        ("--experimental-enable-lease-checkpoint=false", False),
+        ("--space-policy=etcd", False),
+        ("--space-policy=etcd --experimental-enable-lease-checkpoint", True),
+        ("--space-policy=etcd --experimental-enable-lease-checkpoint-persist", True),
+        ("--space-policy=etcd --feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true", True),
+    ],
+)
+def test_lease_checkpoints_follow_their_flags_and_else_the_space_policy(flags: str, expected: bool) -> None:
+    config = Config.load(flags.split(), {})
+    assert config.checkpoints_leases is expected
+    assert not any("ignored" in notice for notice in config.notices)
+
+
 def test_feature_gates_stand_for_flags() -> None:
-    config = Config.load(["--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true,LeaseCheckpoint=true"], {})
+    config = Config.load(["--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true,PriorityRequest=true"], {})
     assert config.initial_corrupt_check
     assert config.compact_hash_check
-    assert any("LeaseCheckpoint has no effect" in notice for notice in config.notices)
+    assert any("PriorityRequest has no effect" in notice for notice in config.notices)
     config = Config.load([], {"ETCD_FEATURE_GATES": "InitialCorruptCheck=true"})
     assert config.initial_corrupt_check
 

@@ -37,7 +37,7 @@ def _lease_id(message: bytes) -> int:
 
 
 class KeepAliveCall(StreamCall):
-    """A stream of renewals: an answer a request, in order; a lease that is gone is answered with TTL 0.
+    """A stream of renewals: one response per request, in order for each lease; a lease that is gone gets TTL 0.
 
     Hot: one call a renewal (benchmark ``lease keepalives``).
     """

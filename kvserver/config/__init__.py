@@ -154,6 +154,13 @@ class Config(Options):
         return self.space_policy == "auto" and not (is_set and is_zero)
 
     @property
+    def checkpoints_leases(self) -> bool:
+        """Whether leases are checkpointed: as the flags say, and otherwise under the space policy ``auto``."""
+        if self.lease_checkpoint is not None:
+            return self.lease_checkpoint
+        return self.lease_checkpoint_persist or self.space_policy == "auto"
+
+    @property
     def peer_listen_urls(self) -> tuple[str, ...]:
         """The URLs to bind for the other members.
 

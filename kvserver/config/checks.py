@@ -29,6 +29,8 @@ def validate(config: Options) -> None:
             continue
         value, name = getattr(config, spec.name), spec.name.replace("_", "-")
         expected = str if isinstance(spec.default, str) else type(spec.default)
+        if spec.default is None:  # a switch whose default depends on other flags
+            expected = bool
         if type(value) not in (expected, type(spec.default)) and not (expected is float and type(value) is int):
             raise ConfigError(f"--{name} must be given as {expected.__name__}, not {type(value).__name__} ({value!r})")
         _check_text(name, value)

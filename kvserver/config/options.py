@@ -108,6 +108,21 @@ class Options:
         MEMBER,
         "When the store fills up: 'auto' compacts, keeps a reserve and recovers by itself; 'etcd' stops writes.",
     )
+    lease_checkpoint: bool | None = flag(
+        None,
+        parse_bool,
+        MEMBER,
+        "Log the remaining time of leases, so that restarts and elections do not reset it.",
+        shown="on with --space-policy=auto",
+        aliases=("experimental-enable-lease-checkpoint",),
+    )
+    lease_checkpoint_persist: bool = flag(
+        False,
+        parse_bool,
+        MEMBER,
+        "Implies --lease-checkpoint; checkpoints are always persisted.",
+        aliases=("experimental-enable-lease-checkpoint-persist",),
+    )
     max_txn_ops: int = flag(
         limits.TXN_OPERATIONS_MAX, parse_unsigned, MEMBER, "Maximum number of operations permitted in a transaction."
     )

@@ -59,8 +59,7 @@ class Surroundings:
         term: its term.
         compact_revision: below it no history can be read.
         removed_revision: the compact revision for which everything needless is removed.
-        leases: id and granted TTL, in order of the ids. What is left of a lease is not kept: after a restore each has
-            its full time, as with etcd.
+        leases: id, granted TTL and, if it has a checkpoint, the remaining seconds; in order of the ids.
         alarms: those that are on.
         members: the cluster's members.
         removed_members: ids that never come back.
@@ -71,7 +70,7 @@ class Surroundings:
     term: int
     compact_revision: int = ABSENT_REVISION
     removed_revision: int = ABSENT_REVISION
-    leases: Iterable[tuple[int, int]] = ()
+    leases: Iterable[tuple[int, ...]] = ()
     alarms: Sequence[AlarmMember] = ()
     members: Sequence[Member] = ()
     removed_members: Sequence[int] = ()
@@ -105,12 +104,13 @@ def buckets_of(state: Surroundings, history: Bucket) -> list[Bucket]:
 class _LeaseItems:
     """The items of the leases, made anew at each walk: there may be a million."""
 
-    def __init__(self, leases: Iterable[tuple[int, int]]) -> None:
+    def __init__(self, leases: Iterable[tuple[int, ...]]) -> None:
         self._leases = leases
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        for lease_id, ttl in self._leases:
-            yield _number(lease_id), Lease(ID=lease_id, TTL=ttl).SerializeToString()
+        for lease_id, ttl, *checkpoint in self._leases:
+            lease = Lease(ID=lease_id, TTL=ttl, RemainingTTL=checkpoint[0] if checkpoint else 0)
+            yield _number(lease_id), lease.SerializeToString()
 
 
 def _number(value: int) -> bytes:
@@ -213,11 +213,11 @@ def _read_revision(meta: Mapping[bytes, bytes], name: bytes) -> int:
     return ABSENT_REVISION if value is None else _read_number(value[:8])
 
 
-def _read_lease(key: bytes, value: bytes) -> tuple[int, int]:
+def _read_lease(key: bytes, value: bytes) -> tuple[int, ...]:
     lease = Lease.FromString(value)
     if _read_number(key) != lease.ID:
         raise ValueError(f"lease {lease.ID:x} stands under the key {key.hex()}")
-    return lease.ID, lease.TTL
+    return (lease.ID, lease.TTL, lease.RemainingTTL) if 0 < lease.RemainingTTL < lease.TTL else (lease.ID, lease.TTL)
 
 
 def _read_member(value: bytes) -> Member:

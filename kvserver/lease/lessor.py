@@ -1,9 +1,10 @@
 """Lessor: leases, the keys that hang on them, and when they run out.
 
 Two kinds of state:
-- replicated: ids, granted TTLs and attached keys. Changed by applied entries alone, equal on every member.
+- replicated: ids, granted TTLs, checkpoints and attached keys. Changed by applied entries alone, equal on every member.
 - the leader's: when each lease runs out, by the leader's clock. A member that does not lead (*demoted*) has no expiry
   times; on promotion every lease gets its full TTL and an extension, since the old leader may have renewed it last.
+  ``resume`` then shortens those that have a checkpoint (see ``node.core.lease_checkpoints``).
 
 ``expired`` only names leases; they end when their revoke has been agreed and applied. Time arrives as an argument, in
 seconds of any monotonic clock.
@@ -22,17 +23,21 @@ from typing import NamedTuple
 from kvserver import errors
 from kvserver.limits import LEASE_LIST_SLICE, LEASE_TTL_MAX_SECONDS
 
+LeaseRow = tuple[int, ...]
+"""A lease in a snapshot or backup: id, TTL and, only if it has a checkpoint, the remaining seconds."""
+
 
 class Lease:
     """A lease: its id, its TTL in seconds, its keys."""
 
-    __slots__ = ("expiry", "keys", "lease_id", "queued", "ttl")
+    __slots__ = ("expiry", "is_inherited", "keys", "lease_id", "queued", "ttl")
 
     def __init__(self, lease_id: int, ttl: int) -> None:
         self.lease_id = lease_id
         self.ttl = ttl
         self.keys: dict[bytes, None] = {}
         self.expiry: float | None = None
+        self.is_inherited = False  # neither granted nor renewed since this member began to lead
         self.queued = 0.0  # time of the one queue item that counts; at or before the expiry
 
 
@@ -59,6 +64,8 @@ class Lessor:
         """
         self.minimum_ttl = minimum_ttl
         self._leases: dict[int, Lease] = {}
+        self.checkpoints: dict[int, int] = {}
+        """The remaining seconds of the leases that have a checkpoint."""
         self._promoted = False
         self._judged_at = -inf  # the time as of which ``expired`` named leases last
         # (time to look at it, id). Renewing leaves the item where it is: it is put back when its time comes, so a
@@ -112,7 +119,16 @@ class Lessor:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             raise errors.LeaseNotFoundError
+        lease.expiry = None
+        self.checkpoints.pop(lease_id, None)
         return sorted(lease.keys)
+
+    def checkpoint(self, lease_id: int, seconds: int) -> None:
+        """Record the remaining seconds of a lease, if it exists; 0 clears the record."""
+        if seconds and lease_id in self._leases:
+            self.checkpoints[lease_id] = seconds
+        else:
+            self.checkpoints.pop(lease_id, None)
 
     def keys(self, lease_id: int) -> list[bytes]:
         """Return the keys of a lease that exists, in the order in which they were attached."""
@@ -158,26 +174,31 @@ class Lessor:
             yield some
 
     def all(self) -> list[Lease]:
-        """Return all leases in no order; for those who look at them later, since ids and TTLs never change."""
+        """Return all leases in the order of their grants."""
         return list(self._leases.values())
 
-    def snapshot(self) -> list[tuple[int, int]]:
-        """Return (id, TTL) of all leases in order of ids; keys are found again in the store."""
+    def snapshot(self) -> list[LeaseRow]:
+        """Return all leases in order of ids; keys are found again in the store."""
         return sorted(chain.from_iterable(self.snapshot_slices()))
 
-    def snapshot_slices(self) -> Iterator[list[tuple[int, int]]]:
-        """Return (id, TTL) of all leases as they are at this call, some at a time, in the order of their grants."""
-        leases = list(self._leases.values())
+    def snapshot_slices(self) -> Iterator[list[LeaseRow]]:
+        """Return all leases as they are at this call, some at a time, in the order of their grants."""
+        leases, checkpoints = self.all(), self.checkpoints.copy()
+
+        def row(lease: Lease) -> LeaseRow:
+            seconds = checkpoints.get(lease.lease_id)
+            return (lease.lease_id, lease.ttl, seconds) if seconds else (lease.lease_id, lease.ttl)
+
         return (
-            [(lease.lease_id, lease.ttl) for lease in leases[start : start + LEASE_LIST_SLICE]]
+            list(map(row, leases[start : start + LEASE_LIST_SLICE]))
             for start in range(0, len(leases), LEASE_LIST_SLICE)
         )
 
-    def restore(self, leases: Sequence[tuple[int, int]], attachments: Iterable[tuple[int, bytes]] = ()) -> None:
+    def restore(self, leases: Sequence[LeaseRow], attachments: Iterable[tuple[int, bytes]] = ()) -> None:
         """Replace all leases by those of a snapshot.
 
         Args:
-            leases: (id, TTL), as :meth:`snapshot` returned them.
+            leases: as :meth:`snapshot` returned them.
             attachments: (id, key) of the keys that hang on leases, as ``Store.leased_keys`` finds them.
         """
         for _ in self.restore_slices(leases):
@@ -185,20 +206,23 @@ class Lessor:
         for lease_id, key in attachments:
             self.attach(lease_id, key)
 
-    def restore_slices(self, leases: Sequence[tuple[int, int]]) -> Iterator[None]:
+    def restore_slices(self, leases: Sequence[LeaseRow]) -> Iterator[None]:
         """Replace all leases by those of a snapshot, some of them a step."""
         self._leases = {}
+        self.checkpoints = {}
         self._heap.clear()
         self._promoted = False
         for start in range(0, len(leases), LEASE_LIST_SLICE):
-            self._leases.update(
-                (lease_id, Lease(lease_id, ttl)) for lease_id, ttl in leases[start : start + LEASE_LIST_SLICE]
-            )
+            for row in leases[start : start + LEASE_LIST_SLICE]:
+                self._leases[row[0]] = Lease(row[0], row[1])
+                if len(row) > 2:
+                    self.checkpoints[row[0]] = row[2]
             yield
 
     def adopt(self, other: Lessor) -> None:
         """Take over the leases of another lessor, which must not be used any more; this one decides about nothing."""
         self._leases = other._leases
+        self.checkpoints = other.checkpoints
         self._heap.clear()
         self._promoted = False
 
@@ -216,8 +240,21 @@ class Lessor:
         self._heap.clear()
         for lease in self._leases.values():
             lease.expiry = lease.queued = now + lease.ttl + extend
+            lease.is_inherited = True
             self._heap.append((lease.queued, lease.lease_id))
         heapq.heapify(self._heap)
+
+    def resume(self, now: float, extend: float = 0.0) -> None:
+        """Shorten leases to their checkpoints and ``extend`` seconds, once all entries of earlier leaders are applied.
+
+        Before that, a checkpoint may be one that an acknowledged renewal has cleared.
+        """
+        for lease_id, seconds in self.checkpoints.items():
+            lease = self._leases[lease_id]
+            if lease.expiry is not None and now + seconds + extend < lease.expiry:
+                lease.expiry = now + seconds + extend
+                lease.is_inherited = True
+                self._queue(lease, lease.expiry)
 
     def demote(self) -> None:
         """Stop deciding about expiry."""
@@ -244,6 +281,7 @@ class Lessor:
             # Its revoke is on the way: a success now would be taken back.
             raise errors.LeaseNotFoundError
         lease.expiry = now + lease.ttl
+        lease.is_inherited = False
         return lease.ttl
 
     def _queue(self, lease: Lease, time: float) -> None:

@@ -4,7 +4,8 @@ A renewal counts only if the leader still led after the renewal had arrived. So 
 a linearizable read, and shares the request for it with the reads. A leader that was deposed and does not know it yet
 (it stood still, or is cut off) can therefore never promise a lease that its successor lets expire: the successor gives
 every lease its full time from its own election on, which is later than any renewal that was confirmed before. And a
-lease that was revoked before is known to be gone by then.
+lease that was revoked before is known to be gone by then. A lease with a checkpoint would get less than its full time,
+so its renewal also waits until the checkpoint is cleared.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class Leases:
         self._engine = engine
         self._now = now
         self._lessor = engine.machine.lessor
+        self._checkpoints = engine.lease_checkpoints
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE, self._answer_renewal)
         engine.register_call(leader_calls.LEASE_TIME_TO_LIVE, self._answer_time_to_live)
 
@@ -55,7 +57,9 @@ class Leases:
         try:
             ttl = self.renew_here(lease_id)
         except errors.NotLeaderError:
-            self._ask_leader(lease_id, done)  # another member leads by now, and gave the read index
+            ttl = None  # another member leads by now, and gave the read index
+        if ttl is None:
+            self._ask_leader(lease_id, done)
         else:
             done(ttl)
 
@@ -85,10 +89,17 @@ class Leases:
             if error is not None:
                 done(error)
                 return
+            lease_id = int.from_bytes(payload, "big", signed=True)
             try:
-                done(self.renew_here(int.from_bytes(payload, "big", signed=True)).to_bytes(8, "big"))
+                ttl = self._renew(lease_id)
             except KvError as refusal:
                 done(refusal)
+                return
+            response = ttl.to_bytes(8, "big")
+            if ttl and self._checkpoints.covers(lease_id):
+                self._checkpoints.clear(lease_id, lambda failure: done(failure or response))
+            else:
+                done(response)
 
         self._confirm(confirmed)
 
@@ -124,17 +135,20 @@ class Leases:
         else:
             confirmed(errors.NotLeaderError())
 
-    def renew_here(self, lease_id: int) -> int:
+    def renew_here(self, lease_id: int) -> int | None:
         """Renew a lease by this member's clock; the caller knows that this member leads now.
 
         Hot: one call a renewal (benchmark ``lease keepalives``).
 
         Returns:
-            Its TTL in seconds, 0 if it is gone.
+            Its TTL in seconds, 0 if it is gone; None if it has a checkpoint and was not renewed: :meth:`renew` does it.
 
         Raises:
             NotLeaderError: this member does not decide about expiry.
         """
+        return None if self._checkpoints.covers(lease_id) else self._renew(lease_id)
+
+    def _renew(self, lease_id: int) -> int:
         try:
             ttl = self._lessor.renew(lease_id, self._now())
         except errors.LeaseNotFoundError:

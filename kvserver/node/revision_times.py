@@ -1,5 +1,7 @@
 """A member notes each second which revision is the newest, so that people can name a state by the time of day.
 
+Periodic compaction also reads these times at a start, so that its retention survives restarts.
+
 Writes know nothing of this. A sighting is a linearizable read: a member that lags or is cut off has a gap in its
 sightings, never a wrong one.
 
@@ -15,7 +17,7 @@ import logging
 import os
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from zlib import crc32
 
@@ -72,6 +74,12 @@ class RevisionTimes:
                 self._sightings.add(*_SIGHTING.unpack(body))
         self._saved = count if count == len(self._sightings) else 0
 
+    def ages(self) -> Iterator[tuple[float, int]]:
+        """Yield (least age in seconds, revision) of the loaded sightings, oldest first, for periodic compaction."""
+        newest = self._node.response_header().revision  # later ones may have been lost, and be given to other writes
+        for age, revision in self._sightings.ages(self._present().unix_ms):
+            yield age, min(revision, newest)
+
     async def run(self) -> None:
         """Look each second, until cancelled."""
         while True:
@@ -95,7 +103,7 @@ class RevisionTimes:
         is_news = not sightings or sightings.revisions[-1] != present.revision
         self._saved = min(self._saved, sightings.add(present.unix_ms, present.revision))
         if len(sightings) > limits.SIGHTINGS_MAX:
-            sightings.forget(limits.SIGHTINGS_MAX // 4)
+            sightings.thin(limits.SIGHTINGS_MAX // 4, limits.SIGHTINGS_MAX // 8)
             self._saved = 0
         if is_news:
             self._saving = asyncio.get_running_loop().run_in_executor(None, self._save)

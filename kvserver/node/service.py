@@ -364,13 +364,14 @@ class NodeService:
     def renew(self, lease_id: int) -> bytes | None:
         """Renew a lease at once, and return the answer that :meth:`lease_keepalive` gives.
 
-        None if the cluster has to be asked whether this member still leads; :meth:`lease_keepalive` does that.
+        None if the cluster has to be asked whether this member still leads, or the lease has a checkpoint to clear;
+        :meth:`lease_keepalive` does that.
         Hot: the whole of most renewals (benchmark ``lease keepalives``).
         """
         if not self._at_once.reads_are_local:
             return None
         ttl = self._leases.renew_here(lease_id)
-        return self._headers.framed(self._store.revision) + renewal_fields(lease_id, ttl)
+        return None if ttl is None else self._headers.framed(self._store.revision) + renewal_fields(lease_id, ttl)
 
     def lease_keepalive(self, request: LeaseKeepAliveRequest, done: Done) -> None:
         """Renew a lease; TTL 0 in the answer says that it is gone."""

@@ -30,6 +30,7 @@ def lived_in() -> StateMachine:
 
     for lease in (9, 7, 5000, 8):
         apply(b"\x05", pb.LeaseGrantRequest(ID=lease, TTL=60 + lease))
+    machine.lessor.checkpoint(5000, 70)
     for number in range(300):
         apply(b"\x01", pb.PutRequest(key=b"%d" % (number % 90), value=b"v" * number, lease=(0, 7, 8)[number % 3]))
     apply(b"\x04", pb.CompactionRequest(revision=200))
@@ -41,6 +42,7 @@ def test_the_pieces_make_a_file_of_the_moment_when_it_was_begun() -> None:
     machine = lived_in()
     hashed, leases, index = machine.store.hash_kv(), machine.lessor.snapshot(), machine.applied_index
     stream = DatabaseStream(machine, PIECE_BYTES)
+    machine.lessor.checkpoint(5000, 0)
     machine.apply(entry_of(index + 1, b"\x06", pb.LeaseRevokeRequest(ID=7)), None)
     machine.apply(entry_of(index + 2, b"\x03", pb.TxnRequest()), None)
     pieces = []

@@ -168,6 +168,14 @@ def test_periodic_says_nothing_before_a_period_has_passed() -> None:
     assert [compactor.due(float(second), 50 + second) for second in range(60)] == [0] * 60
 
 
+def test_periodic_goes_on_from_restored_notes_as_soon_as_the_member_leads() -> None:
+    compactor = AutoCompactor(period_seconds=100.0)
+    compactor.restore(0.0, [(300.0, 5), (120.0, 6), (70.0, 7), (0.0, 8)])
+    assert compactor.due(0.0, 8, leads=False) == 0
+    targets = [(second, compactor.due(float(second), 8)) for second in range(1, 100)]
+    assert [(second, target) for second, target in targets if target] == [(1, 6), (30, 7)]
+
+
 def test_revision_mode_looks_every_five_minutes_and_keeps_the_last_n() -> None:
     compactor = AutoCompactor(revisions=1000)
     answers = [(second, compactor.due(float(second), 2000 + second)) for second in range(0, 901, 100)]

@@ -16,6 +16,7 @@ from kvserver.config import Config
 from kvserver.errors import DataDirError
 from kvserver.interop.buckets import Surroundings
 from kvserver.mvcc import Store
+from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.start.assembly import assemble
 from kvserver.node.start.founding import Identity
 from kvserver.node.start.initial_snapshot import UNFINISHED_SUFFIX, InitialSnapshot, make_data_dir
@@ -29,7 +30,7 @@ STORE = store_of([("put", b"%d" % number, b"v" * 300) for number in range(500)])
 STATE = Surroundings(
     index=70,
     term=5,
-    leases=[(7, 600)],
+    leases=[(7, 600), (8, 600, 90)],
     alarms=[AlarmMember(memberID=3, alarm=NOSPACE)],
     users=AuthState(False, 4, [User(name=b"alice", password=b"$2b$", options=UserAddOptions())], []),
 )
@@ -63,6 +64,7 @@ def state_of(tmp_path: Path, name: str) -> tuple[Store, Sequence[object]]:
     machine = assembly.engine.machine
     assembly.data_dir.wal.close()
     assembly.data_dir.lock.release()
+    assert knows_format_4(machine.membership.cluster_version)  # lease 8 has a checkpoint
     rest = (
         machine.lessor.snapshot(),
         machine.alarms(),

@@ -136,3 +136,24 @@ def test_a_long_log_is_replayed_without_holding_it_in_memory(tmp_path: Path) -> 
     assembly.data_dir.lock.release()
     assert assembly.engine.machine.store.revision == 201
     assert peak_bytes < 10 * MIB  # of 39 MiB in the log
+
+
+def test_a_follower_that_catches_up_on_compacted_history_raises_no_alarm() -> None:
+    cluster, leader = running(quota_bytes=QUOTA, snapshot_catchup_entries=5000)
+    behind = cluster.followers()[0]
+    cluster.see_through(leader.put(b"live", bytes(QUOTA // 2)))
+    cluster.isolate(behind.member_id)
+    for _ in range(25):
+        cluster.see_through(leader.put(b"k", bytes(VALUE_BYTES)))
+        cluster.see_through(leader.propose(pb.CompactionRequest(revision=leader.machine.store.revision)))
+    cluster.heal()
+    while behind.machine.applied_index < leader.machine.applied_index:
+        leader.ticks()
+        cluster.deliver()
+        while behind.turn() or behind.finish_write():  # no long work, so the removals stay queued
+            pass
+    assert behind.machine.store.size_bytes > QUOTA
+    behind.tick()
+    cluster.tick(3)
+    assert not leader.machine.alarms()
+    assert behind.machine.store.size_bytes == leader.machine.store.size_bytes

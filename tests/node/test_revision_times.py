@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -123,13 +125,54 @@ async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: 
         await member.revision_at(40.5)
 
 
-async def test_the_oldest_times_are_forgotten(member: ClockedMember, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SIGHTINGS_MAX", 8)
-    await member.live(*range(2, 11))
+async def test_the_oldest_times_are_thinned_to_one_per_hour(
+    member: ClockedMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SIGHTINGS_MAX", 16)
+    await member.live(2, 3, *range(3604, 3619))
     member.restart()
-    assert await member.revision_at(4.5) == 4
-    with pytest.raises(LookupError, match="times begin with revision 4"):
-        await member.revision_at(3.5)
+    assert [revision for _, revision in member.times.ages()] == [2, 4, *range(6, 19)]
+    assert await member.revision_at(3606.5) == 6
+    with pytest.raises(LookupError, match="between revision 2"):
+        await member.revision_at(1000)
+    await member.live(*range(7200, 7203), *range(10_800, 10_830))
+    assert len(list(member.times.ages())) <= 16
+
+
+@pytest.mark.parametrize(
+    ("seconds", "now", "expected"),
+    [
+        ((100, 130, 160), 170, [(60, 2), (30, 3), (0, 4)]),
+        ((100, 130, 160), 10**9, [(60, 2), (30, 3), (0, 4)]),
+        ((100, 130, 160), 5, []),
+        ((100, 5, 160), 170, [(60, 2), (0, 4)]),
+        ((100, 10**9, 160), 170, [(60, 2), (0, 4)]),
+    ],
+    ids=["right", "ahead now", "behind now", "was behind", "was ahead"],
+)
+async def test_a_wrong_clock_makes_no_revision_look_old(
+    member: ClockedMember, seconds: tuple[int, ...], now: int, expected: list[tuple[int, int]]
+) -> None:
+    await member.live(*seconds)
+    member.now = now
+    member.restart()
+    assert list(member.times.ages()) == expected
+
+
+async def test_the_retention_counts_the_time_before_a_restart(tmp_path: Path) -> None:
+    urls = ("http://127.0.0.1:0",)
+    config = Config(data_dir=str(tmp_path), listen_client_urls=urls, auto_compaction_retention="72h")
+    async with Server(config) as server, Client(server.client_url, timeout=60) as kv:
+        member = ClockedMember(server, kv, tmp_path / "backdated")
+        member.restart(owner=server._assembly.data_dir.pairing.random_id)
+        await member.live(*(int(time.time()) - hours * 3600 for hours in (100, 80, 60, 1)))
+        await kv.maintenance.defragment()  # so that the next start knows that these writes are committed
+    member.path.replace(tmp_path / "member" / "times")
+    async with Server(config) as server, asyncio.timeout(60):
+        store = server._assembly.engine.machine.store
+        while store.compact_revision < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert store.compact_revision == 3
 
 
 async def test_an_unwritable_file_costs_one_warning(member: ClockedMember, caplog: pytest.LogCaptureFixture) -> None:

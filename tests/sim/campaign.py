@@ -38,6 +38,7 @@ FAULTS = (
     "rights",
     "full store",
     "pressure",
+    "checkpoint",
 )
 """What has to strike somewhere in a few dozen runs."""
 

@@ -28,7 +28,7 @@ from tests.sim.clients import ALL, Client, History, Lines
 from tests.sim.filling import STORE_SHARE, Filler, draw_budget
 from tests.sim.governing import Citizen, Governor, Registry, check_rights
 from tests.sim.host import Host, SimDriver
-from tests.sim.leasing import Holder, Lease, check_leases
+from tests.sim.leasing import GRACE_SECONDS, Holder, Lease, check_leases
 from tests.sim.network import Network, Port
 from tests.sim.operating import Operator
 from tests.sim.options import NetworkOptions, Options
@@ -196,8 +196,10 @@ class Cluster:
                 machine.space.alarm_member,
                 *sorted(machine.space.budgets.items()),
             )
-            state = (store.revision, store.compact_revision, len(store), len(machine.lessor), space)
+            state = (store.revision, store.compact_revision, len(store), tuple(machine.lessor.snapshot()), space)
             self.invariants.applied(host.applied, hash(state))
+            if machine.lessor.checkpoints:
+                self.world.note("checkpoint", host.name)
             if machine.space.alarm_member:
                 self.world.note("full store", host.name)
             if engine.space.is_removing and engine.space.compactions:
@@ -228,6 +230,7 @@ class Cluster:
         """
         with (
             mock.patch.object(limits, "RAFT_LOG_SLACK_ENTRIES", 8),
+            mock.patch.object(limits, "LEASE_GRACE_SECONDS", GRACE_SECONDS),
             mock.patch.object(compaction, "SLICE_RECORDS", 2),  # so that much happens between its steps
             ExitStack() as patches,
         ):

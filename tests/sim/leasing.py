@@ -3,6 +3,8 @@
 What a holder may rely on: as long as its renewals are acknowledged, its key is there. What the others may rely on:
 some time after the last renewal it is not. With the key a holder guards a value, as with a lock: it writes only if the
 key is still of the revision that it made, so whoever lost it cannot write any more (fencing).
+
+Half of the leases are renewed so late that they are checkpointed in between; none may end early for that.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from tests.faults.checker import Call, Compare, Event, HistoryError, Put, Reques
 from tests.sim.clients import History
 
 LOCKS = [b"lock/%d" % number for number in range(2)]
+GRACE_SECONDS = 2
+"""Replaces ``limits.LEASE_GRACE_SECONDS``, so that there are short and long leases."""
 
 
 @dataclass(slots=True)
@@ -30,6 +34,11 @@ class Lease:
     """When the last acknowledged renewal was asked for."""
     let_go: float = float("inf")
     """When its holder asked for its end."""
+
+    @property
+    def renewal_seconds(self) -> float:
+        """How long its holder waits before the next renewal."""
+        return self.ttl * (0.7 if self.id % 2 else 0.25)
 
 
 class Holder:
@@ -65,7 +74,7 @@ class Holder:
                 return
             lease.ttl, lease.renewed = result.TTL, asked
             until = self._world.now + rng.uniform(0, 12)
-            self._world.after(lease.ttl / 3, partial(self._renew, lease, until))
+            self._world.after(lease.renewal_seconds, partial(self._renew, lease, until))
             key = rng.choice(LOCKS)
             request = Request((Put(key, self.name.encode(), lease.id),), (Compare(key, "version", 0),))
             self._history.make(self.name, request, partial(self._held, lease, key, until))
@@ -84,7 +93,7 @@ class Holder:
                 if not result.TTL:
                     return
                 lease.renewed = max(lease.renewed, asked)
-            self._world.after(lease.ttl / 4, partial(self._renew, lease, until))
+            self._world.after(lease.renewal_seconds, partial(self._renew, lease, until))
 
         message = rpc_pb2.LeaseKeepAliveRequest(ID=lease.id)
         self._history.lines.call(self._history.lines.any_host(), "lease_keepalive", message, outcome)

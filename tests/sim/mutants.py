@@ -22,6 +22,7 @@ from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.records import key_of
 from kvserver.node.core import formats, proposals
 from kvserver.node.core.engine import Engine
+from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
 from kvserver.node.core.persistence import LogWrite
 from kvserver.node.core.proposals import PendingProposals
 from kvserver.node.core.read_index import LinearizableReads
@@ -57,6 +58,7 @@ SPLITS = replace(
 DEPOSED = replace(SPLITS, seconds=60, partitions=40, clock_rates=60, watchers=0, holders=0)
 COMPACTED = replace(CALM, compactions=60)
 FULL = replace(CALM, small_budgets=True)
+HANDOVERS = replace(CALM, transfers=20, holders=6, clients=1, watchers=0)
 SAVING = replace(CRASHES, snapshot_count=20)
 GUARDED = replace(CALM, citizens=6, clients=1, watchers=0, holders=0, network=NetworkOptions(delay_max=0.3))
 """Members that learn late what was decided."""
@@ -190,6 +192,10 @@ def _by_its_own_budget(check: Any) -> Any:
     return change
 
 
+def _never_cleared(covers: Any) -> Any:
+    return lambda self, lease_id: False
+
+
 def _never_judged(check: Any) -> Any:
     return lambda self, *request: None
 
@@ -247,6 +253,7 @@ MUTANTS = [
     Mutant("answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS),
     Mutant("proposes again what may have been taken", _replaced(proposals, "_NOT_TAKEN", _asks_again), SPLITS),
     Mutant("ends leases at an election", _replaced(Lessor, "promote", _ended_by_elections), SPLITS),
+    Mutant("keeps the checkpoint of a renewed lease", _replaced(LeaseCheckpoints, "covers", _never_cleared), HANDOVERS),
     Mutant("drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED),
     Mutant("passes over what a watcher missed and was compacted", _replaced(WatchStream, "watch", _later), COMPACTED),
     Mutant(

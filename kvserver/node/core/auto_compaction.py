@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
+from math import inf
 
 HOUR_SECONDS = 3600.0
-NOTES_A_PERIOD = 10
-"""How often a period the automatic compaction notes the revision."""
+NOTES_PER_PERIOD = 10
 REVISION_INTERVAL_SECONDS = 300.0
-"""How often the automatic compaction looks when it keeps a number of revisions."""
+"""How often the automatic compaction runs when it keeps a number of revisions."""
 
 
 class AutoCompactor:
     """Decides when history is compacted automatically.
 
-    Every member takes its notes, so that a new leader goes on where the last one was.
-
-    - *periodic*: keeps the history of the last ``period``. The revision is noted ten times a period (every six minutes
-      when the period is an hour or longer). Once the notes reach back a whole period, history below the oldest goes.
-    - *revision*: keeps the last n revisions; looks every five minutes.
+    - *periodic*: keeps the history of the last ``period``. The revision is noted ten times per period (every six
+      minutes when the period is an hour or longer), and history below a note goes when the note is a period old. Every
+      member takes notes, so a new leader continues where the last one was. Notes use the monotonic clock; those from
+      before a restart come from the stored revision times (:meth:`restore`).
+    - *revision*: keeps the last n revisions; runs every five minutes.
 
     Args:
         period_seconds: history to keep in periodic mode; 0 when that mode is off.
@@ -29,7 +30,7 @@ class AutoCompactor:
         self._period = period_seconds
         self._revisions = revisions
         self._interval = (
-            min(period_seconds, HOUR_SECONDS) / NOTES_A_PERIOD if period_seconds else REVISION_INTERVAL_SECONDS
+            min(period_seconds, HOUR_SECONDS) / NOTES_PER_PERIOD if period_seconds else REVISION_INTERVAL_SECONDS
         )
         self._next: float | None = None
         self._notes: deque[tuple[float, int]] = deque()
@@ -39,28 +40,41 @@ class AutoCompactor:
         """Whether there is anything to do."""
         return self._period > 0 or self._revisions > 0
 
-    def due(self, now: float, revision: int, compacted: int = 0) -> int:
+    def restore(self, now: float, ages: Iterable[tuple[float, int]]) -> None:
+        """Take notes from before the start; call it before :meth:`due`.
+
+        Args:
+            now: monotonic seconds.
+            ages: how many seconds ago, at least, each revision was written; oldest first.
+        """
+        last_age = inf
+        for age, revision in ages if self._period else ():
+            if last_age - age >= self._interval:
+                self._notes.append((now - age, revision))
+                last_age = age
+
+    def due(self, now: float, revision: int, compacted: int = 0, *, leads: bool = True) -> int:
         """Return the revision to compact to, or 0.
 
         Args:
             now: monotonic seconds.
             revision: the store's current revision.
             compacted: the revision up to which it is compacted.
+            leads: whether this member can propose a compaction.
         """
         if not self.enabled:
             return 0
-        if self._next is None:
+        target = 0
+        notes = self._notes
+        if self._next is None or now >= self._next:
+            if self._period:
+                notes.append((now, revision))
+            elif self._next is not None:
+                target = revision - self._revisions
             self._next = now + self._interval
-            self._notes.append((now, revision))
-            return 0
-        if now < self._next:
-            return 0
-        self._next = now + self._interval
-        if self._revisions:
-            target = revision - self._revisions
-        else:
-            self._notes.append((now, revision))
-            target = 0
-            while self._notes[0][0] <= now - self._period:
-                target = self._notes.popleft()[1]
-        return target if target > max(compacted, 1) else 0
+        last = None
+        while notes and notes[0][0] <= now - self._period:
+            _, target = last = notes.popleft()
+        if last is not None and not leads:
+            notes.appendleft(last)  # for the moment when this member leads
+        return target if leads and target > max(compacted, 1) else 0

@@ -38,6 +38,7 @@ class BackgroundTasks:
         settings: the limits of expiry, how to compact.
         propose: proposes what any member may propose, and sees it through elections.
         propose_duty: proposes what only the leader may propose, for as long as this member leads.
+        checkpoint_leases: checkpoints the leases that are due.
     """
 
     def __init__(
@@ -47,16 +48,18 @@ class BackgroundTasks:
         settings: EngineSettings,
         propose: Propose,
         propose_duty: Propose,
+        checkpoint_leases: Callable[[], None],
     ) -> None:
         self._machine = machine
         self._member_id = member_id
         self._settings = settings
         self._propose = propose
         self._propose_duty = propose_duty
+        self._checkpoint_leases = checkpoint_leases
         self._revoking: set[int] = set()
         self._judged_at = 0.0
         self._patience = 0
-        self._compactor = AutoCompactor(settings.auto_compaction_period_seconds, settings.auto_compaction_revisions)
+        self.compactor = AutoCompactor(settings.auto_compaction_period_seconds, settings.auto_compaction_revisions)
         self._publishing = False
         self._ending_tokens = False
         self._version_proposed = False
@@ -161,6 +164,7 @@ class BackgroundTasks:
             request = LeaseRevokeRequest(ID=lease_id)
             kind = self._machine.as_cluster(formats.LEASE_REVOKE)
             self._propose_duty(kind, request.SerializeToString(), request, self._revoked(lease_id))
+        self._checkpoint_leases()
 
     def _stood_still(self) -> bool:
         """Return whether this member stood still lately: renewals that were sent in time may still be unread."""
@@ -186,8 +190,8 @@ class BackgroundTasks:
 
     def _compact(self, *, leads: bool) -> None:
         store = self._machine.store
-        revision = self._compactor.due(self._machine.now, store.revision, store.compact_revision)
-        if revision and leads:
+        revision = self.compactor.due(self._machine.now, store.revision, store.compact_revision, leads=leads)
+        if revision:
             request = CompactionRequest(revision=revision)
             kind = self._machine.as_cluster(formats.COMPACT)
             self._propose_duty(kind, request.SerializeToString(), request, _log_compaction(revision))

@@ -13,8 +13,7 @@ from heapq import merge
 from kvserver.interop.buckets import Surroundings, buckets_of
 from kvserver.interop.history import KeyBucket
 from kvserver.interop.writer import DatabaseWriter
-from kvserver.lease.lessor import Lease
-from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_LEASES
+from kvserver.lease import LeaseRow
 from kvserver.node.core.state_machine import StateMachine
 
 
@@ -32,7 +31,7 @@ class DatabaseStream:
 
     def __init__(self, machine: StateMachine, piece_bytes: int) -> None:
         store = machine.store
-        self._leases = _Leases(machine.lessor.all())
+        self._leases = _Leases(machine.lessor.snapshot_slices())
         state = Surroundings(
             index=machine.applied_index,
             term=machine.applied_term,
@@ -76,18 +75,17 @@ class DatabaseStream:
 
 
 class _Leases:
-    """Ids and TTLs of leases in order of the ids: there may be a million, so they are sorted in slices, and merged."""
+    """Leases in order of their ids: there may be a million, so they are sorted in slices, and merged."""
 
-    def __init__(self, leases: list[Lease]) -> None:
-        self._unsorted = leases
-        self._runs: list[list[tuple[int, int]]] = []
+    def __init__(self, slices: Iterator[list[LeaseRow]]) -> None:
+        self._unsorted = slices
+        self._runs: list[list[LeaseRow]] = []
 
     def sort(self) -> Generator[None, None, None]:
         """Sort them, a slice a step."""
-        leases, self._unsorted = self._unsorted, []
-        for start in range(0, len(leases), SLICE_LEASES):
-            self._runs.append(sorted((lease.lease_id, lease.ttl) for lease in leases[start : start + SLICE_LEASES]))
+        for some in self._unsorted:
+            self._runs.append(sorted(some))
             yield
 
-    def __iter__(self) -> Iterator[tuple[int, int]]:
+    def __iter__(self) -> Iterator[LeaseRow]:
         return merge(*self._runs)

@@ -43,6 +43,7 @@ The engine puts the parts together, each of which keeps one subject:
 ``persistence``        what goes into the log, and when the state is saved
 ``snapshot_transfer``  snapshots of and for other members
 ``background_tasks``   what a member does without being asked: publish itself, end leases, compact by retention
+``lease_checkpoints``  the remaining time of leases, kept across restarts and elections
 ``space_manager``      budgets, compaction under pressure and the space alarm
 ``admission``          whether there is room for a write
 =====================  =================================================================================================
@@ -68,6 +69,7 @@ from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
 from kvserver.node.core.leadership import LeadershipTransfer, LeaderTracker, disk_is_stuck
+from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
 from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.member_changes import MemberChanges
 from kvserver.node.core.persistence import GroupCommit, LogWrite, Output, SnapshotOrder, SnapshotSchedule
@@ -139,7 +141,10 @@ class Engine:
         self._leadership_transfer = LeadershipTransfer(raft)
         self._jobs = JobQueue()
         self._snapshots = SnapshotSchedule(machine, settings.snapshot_count, segment_bytes(settings.quota_bytes))
-        self.background_tasks = BackgroundTasks(machine, member_id, settings, self.propose, self._propose_duty)
+        self.lease_checkpoints = LeaseCheckpoints(raft, machine, settings, self._propose_duty)
+        self.background_tasks = BackgroundTasks(
+            machine, member_id, settings, self.propose, self._propose_duty, self.lease_checkpoints.tick
+        )
         self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_duty)
         self.admission = Admission(self.space, self._in_flight_bytes, settings.request_timeout_ticks)
         self.member_changes = MemberChanges(
@@ -722,9 +727,12 @@ class Engine:
     def _applied(self, last: Entry) -> None:
         """Draw the consequences of a batch of entries."""
         machine = self.machine
-        if last.term != machine.applied_term and self._proposals.elsewhere:
-            self._proposals.passed(last.term)
-            self.wake()  # some may have to be proposed again
+        if last.term != machine.applied_term:
+            if self._proposals.elsewhere:
+                self._proposals.passed(last.term)
+                self.wake()  # some may have to be proposed again
+            if self.leader.is_self and last.term == self.leader.term:
+                machine.lessor.resume(machine.now, self.settings.election_timeout_seconds)
         self._came_to(last.index, last.term)
 
     def _watch_disk(self) -> None:
@@ -822,6 +830,7 @@ class Engine:
             log.info("became leader at term %d", raft.term)
         elif led and not leads:
             machine.lessor.demote()
+            self.lease_checkpoints.deposed()
             self._proposals.deposed(last_term)
             log.info("no longer leader at term %d", raft.term)
         self._accepting = leads and not self._stopped

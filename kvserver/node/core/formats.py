@@ -45,6 +45,8 @@ TOKENS_ENDED = b"\x0d"
 """The digests of tokens that nobody used for too long."""
 SETTINGS = b"\x0e"
 """A change of the settings of a cluster that machines join by a token; see :func:`encode_settings`."""
+LEASE_CHECKPOINT = b"\x0f"
+"""Id and remaining seconds of leases; 0 seconds clears the checkpoint. From data format 4 on."""
 SPACE_BUDGET = b"\x10"
 """A member's id, its quota, and the memory that its store may take."""
 SPACE_ALARM = b"\x11"
@@ -83,6 +85,7 @@ _MARKER = struct.Struct("<QQ")  # index, term
 _NAME = struct.Struct("<QI")  # auth revision, bytes of the user's name
 _LOGIN = struct.Struct("<32sQ")  # digest of the token, auth revision
 _USE = struct.Struct("<32sI")  # digest of the token, milliseconds since it was used
+_CHECKPOINT = struct.Struct("<qQ")  # lease id, remaining seconds
 _DIGEST = struct.Struct("<32s")
 _BUDGET = struct.Struct("<QQQ")  # member id, quota, memory
 _ALARM = struct.Struct("<Q")  # member id
@@ -123,6 +126,13 @@ def decode_name(data: bytes) -> tuple[str, int, bytes]:
     if not inner:
         raise RecordError(f"a named proposal of {len(data)} bytes proposes nothing")
     return user, revision, inner
+
+
+def unwrap(data: bytes) -> bytes:
+    """Return the kind and request of an entry, without who forwarded it and who asks."""
+    if data[:1] == FORWARDED:
+        data = data[FORWARDED_BYTES:]
+    return decode_name(data)[2] if data[:1] == NAMED else data
 
 
 def is_forwardable(data: bytes) -> bool:
@@ -191,6 +201,16 @@ def encode_uses(uses: Iterable[tuple[bytes, float]]) -> bytes:
 def decode_uses(data: bytes) -> list[tuple[bytes, float]]:
     """Decode what :func:`encode_uses` made, with its kind before it."""
     return [(digest, milliseconds / 1000) for digest, milliseconds in _USE.iter_unpack(data[1:])]
+
+
+def encode_checkpoints(checkpoints: Iterable[tuple[int, int]]) -> bytes:
+    """Encode ids of leases with their remaining seconds, without the kind."""
+    return b"".join(_CHECKPOINT.pack(*checkpoint) for checkpoint in checkpoints)
+
+
+def decode_checkpoints(data: bytes) -> list[tuple[int, int]]:
+    """Decode what :func:`encode_checkpoints` made, with its kind before it."""
+    return list(_CHECKPOINT.iter_unpack(data[1:]))
 
 
 def decode_digests(data: bytes) -> list[bytes]:

@@ -25,6 +25,7 @@ class EngineSettings:
     memory_bytes: int = 0
     """What the whole process may use; 0 if that is unknown."""
     compacts_under_pressure: bool = False
+    lease_checkpoints: bool = False
     auto_compaction_period_seconds: float = 0.0
     auto_compaction_revisions: int = 0
     election_ticks: int = 10

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from itertools import pairwise
 
 from kvserver.proto.times_pb2 import Bracket, Sighting
+
+HOUR_MS = 3_600_000
 
 
 class Sightings:
@@ -46,10 +49,27 @@ class Sightings:
         revisions.append(revision)
         return len(times) - 1
 
-    def forget(self, count: int) -> None:
-        """Drop the oldest sightings."""
-        del self.unix_ms[:count], self.revisions[:count]
-        self._set_back = [place - count for place in self._set_back if place > count]
+    def thin(self, count: int, kept_max: int) -> None:
+        """Of the oldest ``count`` sightings keep one per hour, and at most ``kept_max``: long retentions need them."""
+        times, revisions = self.unix_ms, self.revisions
+        kept = [place for place in range(count) if not place or times[place] // HOUR_MS != times[place - 1] // HOUR_MS]
+        del kept[: max(0, len(kept) - kept_max)]
+        times[:count] = array("q", [times[place] for place in kept])
+        revisions[:count] = array("q", [revisions[place] for place in kept])
+        self._set_back = [place for place, (before, time) in enumerate(pairwise(times), 1) if time < before]
+
+    def ages(self, unix_ms: int) -> Iterator[tuple[float, int]]:
+        """Yield (age in seconds, revision), oldest first, for a member that starts at ``unix_ms``.
+
+        A wrong clock must not make a revision look old. So ages are counted up to the last sighting, not up to the
+        present, and sightings from the future or from a clock that was set back are skipped.
+        """
+        last = max((time for time in self.unix_ms if time <= unix_ms), default=0)
+        reached = 0
+        for time, revision in zip(self.unix_ms, self.revisions, strict=True):
+            if reached <= time <= last:
+                reached = time
+                yield (last - time) / 1000, revision
 
     def around_moment(self, unix_ms: int, present: Sighting) -> list[Bracket]:
         """Return the sightings before and after a moment, once for each time that the clock has passed it."""

@@ -24,7 +24,7 @@ from kvserver.auth.changes import BY_NUMBER
 from kvserver.auth.requests import RequestChecks
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.errors import DataDirError, KvError
-from kvserver.lease import Lessor
+from kvserver.lease import LeaseRow, Lessor
 from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
 from kvserver.mvcc.execution import execute, execute_slices, path_slices, touches_more
@@ -131,8 +131,8 @@ class StateHeader:
     cluster_id: int
     membership: Membership
     conf_state: ConfState
-    leases: list[tuple[int, int]]
-    """(id, TTL); their keys are found again in the store."""
+    leases: list[LeaseRow]
+    """Their keys are found again in the store."""
     alarms: list[tuple[int, AlarmType.ValueType]]
     auth: Mapping[str, object] | None = None
     """What :meth:`AuthStore.snapshot` returned; None if there never was a user or a role."""
@@ -142,7 +142,7 @@ class StateHeader:
         """Return the chunk."""
         return orjson.dumps(self._fields())
 
-    def encode_slices(self, leases: Iterator[list[tuple[int, int]]]) -> Iterator[bytes]:
+    def encode_slices(self, leases: Iterator[list[LeaseRow]]) -> Iterator[bytes]:
         """Return the chunk of this moment with other leases, of which there may be very many.
 
         Args:
@@ -212,7 +212,7 @@ class StateHeader:
                     tuple(state["learners_next"]),
                     state["auto_leave"],
                 ),
-                leases=[(lease_id, ttl) for lease_id, ttl in fields["leases"]],
+                leases=[(lease_id, ttl, *checkpoint) for lease_id, ttl, *checkpoint in fields["leases"]],
                 alarms=[(member_id, kind) for member_id, kind in fields["alarms"]],
                 auth=dict(fields["auth"])
                 if "auth" in fields or fields["format"] == SNAPSHOT_FORMAT_WITH_USERS
@@ -226,7 +226,7 @@ class StateHeader:
             raise DataDirError(f"{name}: the snapshot's header is not of this format: {error!r}") from error
 
 
-def _with_leases(fields: dict[str, object], leases: Iterator[list[tuple[int, int]]]) -> Iterator[bytes]:
+def _with_leases(fields: dict[str, object], leases: Iterator[list[LeaseRow]]) -> Iterator[bytes]:
     parts: list[bytes] = []
     for some in leases:
         if parts:
@@ -306,6 +306,7 @@ class StateMachine:
             formats.COMPACT[0]: self._apply_compact,
             formats.LEASE_GRANT[0]: self._apply_lease_grant,
             formats.LEASE_REVOKE[0]: self._apply_lease_revoke,
+            formats.LEASE_CHECKPOINT[0]: self._apply_lease_checkpoint,
             formats.ALARM[0]: self._apply_alarm,
             formats.MEMBER_PUBLISH[0]: self._apply_member_publish,
             formats.CLUSTER_VERSION[0]: self._apply_cluster_version,
@@ -599,6 +600,11 @@ class StateMachine:
     def _revoked(self) -> bytes:
         self.leases_revoked += 1
         return LeaseRevokeResponse(header=self.headers.message(self.store.revision)).SerializeToString()
+
+    def _apply_lease_checkpoint(self, data: bytes, request: object) -> Result:
+        for lease_id, seconds in formats.decode_checkpoints(data):
+            self.lessor.checkpoint(lease_id, seconds)
+        return b""
 
     def _apply_alarm(self, data: bytes, request: object) -> Result:
         if not isinstance(request, AlarmRequest):

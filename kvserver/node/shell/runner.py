@@ -182,6 +182,7 @@ class Runner:
         stepped_down = asyncio.Event()
         try:
             async with asyncio.timeout(grace_seconds):
+                engine.lease_checkpoints.before_shutdown()
                 engine.step_down(lambda result: stepped_down.set())
                 await stepped_down.wait()
                 engine.drain()

@@ -140,6 +140,7 @@ def _build_engine(
         space_policy=config.space_policy,
         memory_bytes=memory_bytes,
         compacts_under_pressure=config.compacts_under_pressure,
+        lease_checkpoints=config.checkpoints_leases,
         auto_compaction_period_seconds=config.auto_compaction_period_seconds,
         auto_compaction_revisions=config.auto_compaction_revisions,
         election_ticks=election_ticks,

@@ -38,7 +38,7 @@ from kvserver.node.start.pairing import FOUNDING_TERM
 from kvserver.raft import ConfState
 from kvserver.runtime import Clock, SystemClock
 from kvserver.storage import FileSystem, Snapshotter, SnapshotWriter
-from kvserver.version import ETCD_VERSION, cluster_version_of
+from kvserver.version import ETCD_VERSION, PEER_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ class InitialSnapshot:
         if Path(self.path).name != "db":
             return
         directory = Path(self.path).resolve().parent.parent / "wal"
-        missing = first_missing_write(entries_after(directory, state.index), {lease for lease, _ in state.leases})
+        missing = first_missing_write(entries_after(directory, state.index), {lease[0] for lease in state.leases})
         if missing is not None:
             raise DatabaseError(
                 f"{self.path}: the database ends at entry {state.index}, the log beside it ({directory}) has a write "
@@ -242,11 +242,13 @@ def _header(contents: Contents, identity: Identity, index: int) -> StateHeader:
     users = AuthStore(token_ttl_seconds=1.0)
     users.load(kept.users)
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
+    # Members of an older release could not clear a checkpoint, so they are kept out of a cluster that begins with one.
+    release = PEER_VERSION if any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
     return StateHeader(
         index=index,
         term=FOUNDING_TERM,
         cluster_id=identity.cluster_id,
-        membership=Membership(members, (), cluster_version_of(ETCD_VERSION)),
+        membership=Membership(members, (), cluster_version_of(release)),
         conf_state=ConfState(tuple(sorted(member.member_id for member in members))),
         leases=list(kept.leases),
         alarms=[(alarm.memberID, alarm.alarm) for alarm in kept.alarms],

@@ -1,0 +1,149 @@
+"""Lease checkpoints: the leader logs how much of a lease is left, so that a restart or an election keeps its time.
+
+Without a checkpoint, every new leader gives a lease its full TTL, and a lease that is longer than the time between two
+restarts never ends (etcd PR 9924). The rules:
+
+- A lease is checkpointed once it has gone without renewal for 40 % of its TTL, or for five minutes. Clients renew after
+  a third of the TTL, so an ordinary session costs no log write.
+- A lease that was granted or renewed under this leader may have a live holder. Its checkpoint is never below the grace
+  period, so a lease of up to that TTL has none, and its holder gets the full TTL to reconnect after a failover. Only a
+  lease that this leader took over and nobody has renewed since counts down to zero.
+- A renewal of a checkpointed lease is acknowledged only after the checkpoint was cleared through the log. So no lease
+  ends earlier than its last acknowledged renewal promised.
+
+The time without a leader does not count: nobody could renew then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import ceil
+
+from kvserver import errors, limits
+from kvserver.lease.lessor import Lease
+from kvserver.node.core import formats
+from kvserver.node.core.cluster_version import knows_format_4
+from kvserver.node.core.settings import EngineSettings
+from kvserver.node.core.state_machine import StateMachine
+from kvserver.node.core.transport import Done, Result
+from kvserver.proto.rpc_pb2 import LeaseRevokeRequest
+from kvserver.raft import RawNode
+
+
+class LeaseCheckpoints:
+    """Proposes and clears checkpoints, as the leader.
+
+    Args:
+        raft: holds the entries that are not applied yet.
+        machine: holds the leases.
+        settings: whether to checkpoint. Checkpoints of other leaders are honoured and cleared in any case.
+        propose_duty: proposes an entry for as long as this member leads.
+    """
+
+    def __init__(
+        self,
+        raft: RawNode,
+        machine: StateMachine,
+        settings: EngineSettings,
+        propose_duty: Callable[[bytes, bytes, object, Done | None], None],
+    ) -> None:
+        self._raft = raft
+        self._machine = machine
+        self._lessor = machine.lessor
+        self._settings = settings
+        self._propose_duty = propose_duty
+        self._unvisited: list[Lease] = []
+        """What is left of the present sweep over all leases."""
+        self._proposed: dict[int, object] = {}
+        """The leases whose checkpoint may be in the log and not applied yet, each with its latest batch."""
+        self._is_proposing = False
+
+    def tick(self) -> None:
+        """Checkpoint those that are due among the next slice of leases."""
+        if self._is_enabled and not self._is_proposing:
+            leases = self._unvisited = self._unvisited or self._lessor.all()
+            some = leases[-limits.LEASE_LIST_SLICE :]
+            del leases[-limits.LEASE_LIST_SLICE :]
+            self._propose(some, at_shutdown=False)
+
+    def before_shutdown(self) -> None:
+        """Checkpoint the long leases now, due or not; none gets less than the grace period by this."""
+        if self._is_enabled and self._lessor.promoted:
+            self._propose(self._lessor.all()[: limits.LEASE_CHECKPOINTS_AT_SHUTDOWN_MAX], at_shutdown=True)
+
+    def covers(self, lease_id: int) -> bool:
+        """Return whether a renewal of this lease has to wait for :meth:`clear`."""
+        return lease_id in self._lessor.checkpoints or lease_id in self._proposed
+
+    def clear(self, lease_id: int, done: Callable[[errors.KvError | None], None]) -> None:
+        """Remove the checkpoint of a lease that was just renewed; on :class:`NotLeaderError` the renewal is retried."""
+        batch = self._proposed.get(lease_id)
+
+        def applied(result: Result) -> None:
+            if isinstance(result, errors.KvError):
+                done(result if isinstance(result, errors.StoppedError) else errors.NotLeaderError())
+            else:
+                self._settle([lease_id], batch)
+                done(None)
+
+        self._propose_duty(formats.LEASE_CHECKPOINT, formats.encode_checkpoints([(lease_id, 0)]), None, applied)
+
+    def deposed(self) -> None:
+        """Forget this term. Its entries are applied or overwritten before this member confirms a renewal again."""
+        self._unvisited = []
+        self._proposed.clear()
+        self._is_proposing = False
+
+    @property
+    def _is_enabled(self) -> bool:
+        machine = self._machine
+        return (
+            self._settings.lease_checkpoints
+            and self._raft.is_leader
+            and machine.applied_term == self._raft.term  # else a lease may not have its checkpointed time yet
+            and knows_format_4(machine.membership.cluster_version)
+        )
+
+    def _due(self, lease: Lease, *, at_shutdown: bool) -> int:
+        """Return the seconds to record for a lease; 0 if no checkpoint is due."""
+        if lease.expiry is None:
+            return 0
+        left = lease.expiry - self._machine.now
+        if lease.is_inherited:
+            left -= self._settings.election_timeout_seconds  # the next leader adds its own extension
+        recorded = self._lessor.checkpoints.get(lease.lease_id, lease.ttl)
+        # Only the first checkpoint costs the holder a write, so the later ones may come more often.
+        share = limits.LEASE_CHECKPOINT_FIRST_SHARE if recorded == lease.ttl else limits.LEASE_CHECKPOINT_NEXT_SHARE
+        if not at_shutdown and recorded - left < min(share * recorded, limits.LEASE_CHECKPOINT_SECONDS):
+            return 0
+        seconds = max(ceil(left), 1 if lease.is_inherited and not at_shutdown else limits.LEASE_GRACE_SECONDS)
+        return seconds if seconds < recorded else 0
+
+    def _propose(self, leases: Iterable[Lease], *, at_shutdown: bool) -> None:
+        due = {lease.lease_id: seconds for lease in leases if (seconds := self._due(lease, at_shutdown=at_shutdown))}
+        if due:
+            for lease_id in self._being_revoked():
+                due.pop(lease_id, None)  # its id may be granted again before the checkpoint is applied
+        if not due:
+            return
+        batch = object()
+        self._proposed.update(dict.fromkeys(due, batch))
+        self._is_proposing = True
+
+        def applied(result: Result) -> None:
+            self._is_proposing = False
+            if not isinstance(result, errors.KvError):  # after a timeout the entry may still be applied
+                self._settle(due, batch)
+
+        self._propose_duty(formats.LEASE_CHECKPOINT, formats.encode_checkpoints(due.items()), None, applied)
+
+    def _settle(self, lease_ids: Iterable[int], batch: object) -> None:
+        for lease_id in lease_ids:
+            if self._proposed.get(lease_id) is batch:
+                self._proposed.pop(lease_id, None)
+
+    def _being_revoked(self) -> list[int]:
+        log = self._raft.log
+        unapplied = log.slice(self._machine.applied_index + 1, log.last + 1)
+        proposals = (formats.unwrap(entry.data) for entry in unapplied if not entry.type)
+        return [LeaseRevokeRequest.FromString(data[1:]).ID for data in proposals if data[:1] == formats.LEASE_REVOKE]
