@@ -140,9 +140,44 @@ class TopicKeys:
         """What the keys of time buckets begin with."""
         return f"topics.buckets/{self.name}/"
 
+    def bucket(self, lease_id: int) -> str:
+        """Return the key that is written with each message of a time bucket."""
+        return f"{self.buckets}{lease_id:x}"
+
+    @property
+    def policy(self) -> str:
+        """The key with the retention limits. Existing roles cover it, and earlier releases see a live bucket."""
+        return f"{self.buckets}policy/live"
+
+    @property
+    def groups(self) -> str:
+        """What the keys of all consumer groups begin with."""
+        return f"topics.groups/{self.name}/"
+
     def group(self, group: str) -> str:
         """Return what the keys of a consumer group begin with."""
-        return f"topics.groups/{self.name}/{group}/"
+        return f"{self.groups}{group}/"
+
+    def shard(self, group: str, number: int) -> str:
+        """Return the key with a group's progress in a shard."""
+        return f"{self.group(group)}shards/{number:04d}"
+
+    def lost(self, group: str) -> str:
+        """Return the key that counts the messages which a group lost to retention."""
+        return f"{self.group(group)}lost"
+
+    def partitioner(self, group: str) -> str:
+        """Return the name of the partitioner that divides the shards among a group's members."""
+        return f"{self.name}@{group}"
+
+    def partitions(self, group: str) -> str:
+        """Return what the keys of that partitioner begin with."""
+        return f"partitions/{self.partitioner(group)}/"
+
+    def dead_letters(self, group: str = "") -> tuple[str, str, str]:
+        """Return the prefixes of dead letters, their large values and revived messages: of one group, or of all."""
+        rest = f"{self.name}/{group}/" if group else f"{self.name}/"
+        return f"topics.dead/{rest}", f"topics.dead.values/{rest}", f"topics.revived/{rest}"
 
     def span(self, shard: int = 0, shards: int = 1) -> Span:
         """Return the keys of a shard's messages.
@@ -164,11 +199,14 @@ class TopicKeys:
 
         Args:
             floor: The topic's floor.
-            buckets: All keys of time buckets; see :mod:`recipes.topic`.
+            buckets: All keys of time buckets; see :mod:`recipes.topic.retention`.
         """
-        last = {item.key: item.mod_revision for item in buckets}
-        expired = (offset for key, offset in last.items() if not key.endswith("/live") and f"{key}/live" not in last)
-        return max((0 if floor is None else int(floor.value), *expired))
+        return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
+
+    def expired(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
+        """Return the time buckets whose messages have expired, given all keys of time buckets."""
+        items = {item.key: item for item in buckets}
+        return [item for key, item in items.items() if not key.endswith("/live") and f"{key}/live" not in items]
 
 
 class Subscriber(Reader):
@@ -300,11 +338,23 @@ class Subscriber(Reader):
             self._read_offset = newest[-1].mod_revision - 1 if newest else newest.revision
             self._last = None
             self._known = True
-        if await self._read_page():
+        if await self._read_page() and not self._closed:
             self._mode = "watch"
+            self._watcher = self._client.watch(
+                self._first, range_end=self._end, deletes=False, start_revision=self._read_offset + 1, progress=True
+            )
+
+    async def _stored(self) -> AsyncIterator[Message]:
+        """Yield the messages that are stored now, a page at a time, without following the topic."""
+        complete = False
+        while not complete:
+            complete = await self._read_page()
+            while self._pending:
+                if isinstance(found := self._pending.popleft(), Message):
+                    yield found
 
     async def _read_page(self) -> bool:
-        """Read messages after the offset; return whether that was all, and the watch begun behind them."""
+        """Read messages after the offset; return whether that was all."""
         after, limit = self._read_offset, self._page_messages
         result = await self._client.txn(
             then=[
@@ -340,11 +390,6 @@ class Subscriber(Reader):
             self._read_offset = items[-1].mod_revision if items else after
             return False
         self._read_offset = result.revision
-        if self._closed:
-            return True
-        self._watcher = self._client.watch(
-            self._first, range_end=self._end, deletes=False, start_revision=result.revision + 1, progress=True
-        )
         return True
 
     def _begin_anew(self) -> None:

@@ -216,6 +216,20 @@ groups:
         annotations:
           summary: "{{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.prefix }}{{ $labels.name }}."
 
+      - alert: RecipesGroupNearRetention
+        expr: recipes_group_retention_used_ratio{job=~"recipes.*"} > 0.5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} lags by {{ $value | humanizePercentage }} of the retention of {{ $labels.prefix }}{{ $labels.name }}."
+
+      - alert: RecipesMessagesLost
+        expr: recipes_group_lost_messages{job=~"recipes.*"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.group }} lost {{ $value }} of the messages in {{ $labels.prefix }}{{ $labels.name }}."
+
       - alert: RecipesMessagesFailed
         expr: recipes_group_failed_messages{job=~"recipes.*"} > 0
         for: 1m

@@ -15,6 +15,7 @@ from recipes.inventory import figures
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.survey import Survey
+from recipes.subscriber import TopicKeys
 
 PAGES = {
     RecipeKind.SERVICE: "/services",
@@ -32,6 +33,9 @@ ANYWHERE = (RecipeKind.LOCK, RecipeKind.CONFIGURATION)
 
 GONE_SECONDS = 3600.0
 """For how long a service is a concern after its last instance went: it may have been ended on purpose."""
+
+RETENTION_WARNING = 0.5
+"""The fraction of a topic's retention from which a consumer group's lag is a concern."""
 
 NAMESPACES_MAX = 30
 """Namespaces that a page names."""
@@ -77,7 +81,12 @@ def application_concerns(survey: Survey, below: str, now: float) -> list[Concern
         return [
             Concern("warn", "How applications are doing is not known", f"Their keys cannot be read: {survey.problem}.")
         ]
-    return [*_services(survey.catalog, below, now), *_configurations(survey, below), *_failures(survey.catalog, below)]
+    return [
+        *_services(survey.catalog, below, now),
+        *_configurations(survey, below),
+        *_retention(survey.catalog, below, now),
+        *_failures(survey.catalog, below),
+    ]
 
 
 def _below(catalog: Catalog, kind: RecipeKind, below: str) -> list[Resource]:
@@ -115,6 +124,18 @@ def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
                 PAGES[RecipeKind.CONFIGURATION],
                 {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},
             )
+
+
+def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group in sorted(topic.backlog.lags):
+            if lost := figures.lost_messages(topic, group):
+                key = shlex.quote(topic.namespace + TopicKeys(topic.name).lost(group))
+                advice = f"Retention deleted them before they were handled. “kvctl del {key}” resets the count."
+                yield _about(topic, "topic", f"Group {group} lost {many(lost, 'message')} in {_name(topic)}", advice)
+            if (used := figures.retention_used(topic, group, now)) > RETENTION_WARNING:
+                advice = f"Its lag is {used:.0%} of the topic's retention. Start more members, or raise the retention."
+                yield _about(topic, "topic", f"Group {group} is about to lose messages in {_name(topic)}", advice)
 
 
 def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:

@@ -7,7 +7,8 @@ be handled at the same time, and a slow one holds up nobody.
 Keys, below ``topics.groups/<topic>/<group>/``:
 
 - ``begin`` is made by the first member, with "oldest" or "new"; its create revision is the group's beginning;
-- ``shards/<number>``: how far the group is in a shard: :mod:`recipes.groupsubscriber.progress`.
+- ``shards/<number>``: how far the group is in a shard: :mod:`recipes.groupsubscriber.progress`;
+- ``lost``: how many messages retention deleted before they were handled: :mod:`recipes.groupsubscriber.losses`.
 
 Messages that failed too often are put aside: :mod:`recipes.groupsubscriber.deadletters`.
 
@@ -28,12 +29,13 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
 from recipes._base.functions import Handler
 from recipes._base.lifecycle import Condition, Openable
+from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable, handle
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
 from recipes.client.retry import Retry
-from recipes.client.txn import Compare, CreateRevision, Get, Put
+from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.errors import ClientError, RecipeError
 from recipes.groupsubscriber.deadletters import DeadLetter, DeadLetters
 from recipes.groupsubscriber.shard import Shard, ShardSettings
@@ -185,7 +187,7 @@ class GroupSubscriber(Openable):
         self._closed = False
 
     def _new_partitioner(self) -> Partitioner:
-        return Partitioner(self._client, f"{self._keys.name}@{self.group}", self._shards, ttl=self._ttl)
+        return Partitioner(self._client, self._keys.partitioner(self.group), self._shards, ttl=self._ttl)
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
         """Return the next message to handle.
@@ -342,6 +344,28 @@ class GroupSubscriber(Openable):
             How many were given back.
         """
         return await self._letters.revive(ids, timeout)
+
+    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the group with its progress and dead letters, atomically; return the number of keys removed.
+
+        The topic's messages stay. The group need not be joined.
+
+        Args:
+            force: Delete it even if members are running. They keep running, and start again with the oldest message.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: members are running; nothing was deleted.
+        """
+        partitions = self._keys.partitions(self.group)
+        return await delete_unless_in_use(
+            self._client,
+            f"group {self.group!r} of topic {self._keys.name!r}",
+            [Delete(prefix, prefix=True) for prefix in (self._base, partitions, *self._keys.dead_letters(self.group))],
+            in_use=[f"{partitions}members/"],
+            force=force,
+            timeout=timeout,
+        )
 
     # life
 

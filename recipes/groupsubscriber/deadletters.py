@@ -62,9 +62,7 @@ class DeadLetters:
     def __init__(self, client: Client, keys: TopicKeys, group: str, *, keep: float | timedelta | None = None) -> None:
         self._client = client
         self._keys = keys
-        self._letters = f"topics.dead/{keys.name}/{group}/"
-        self._values = f"topics.dead.values/{keys.name}/{group}/"
-        self._revived = f"topics.revived/{keys.name}/{group}/"
+        self._letters, self._values, self._revived = keys.dead_letters(group)
         self._expiry = Expiry(client, keep)
 
     # writing letters

@@ -84,6 +84,10 @@ class ShardProgress:
     alone: str = ""
     ahead: int = 0
 
+    def has_handled(self, offset: int) -> bool:
+        """Return whether the shard's messages with this offset are handled."""
+        return offset <= self.offset or (offset <= self.through and offset not in self.left)
+
     def encode(self) -> bytes:
         """Return the record.
 
@@ -147,12 +151,15 @@ class Backlog:
         aside: Messages that failed too often; who takes one out calls :meth:`was_put_aside`.
         ended: Revived messages that are settled: their keys are to go together with the next record; see
             :meth:`forget`.
+        settled: The offset and the number of messages of each revision that was completed; the caller empties it.
     """
 
     def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
         self.in_hand: dict[str, Message] = {}
         self.aside: deque[Aside] = deque()
         self.ended: deque[Message] = deque()
+        self.settled: list[tuple[int, int]] = []
+        self._sizes: dict[int, int] = {}
         self._revived: set[tuple[str, int]] = set()
         self._knows_revived = False
         self._tries_max = tries_max
@@ -286,7 +293,7 @@ class Backlog:
             self._unread.popleft()
         elif offset <= self._known_through:
             return  # handled by an earlier owner
-        self._left[offset] = len(messages)
+        self._left[offset] = self._sizes[offset] = len(messages)
         self._through = max(self._through, offset)
         self._open += len(messages)
         self._admitted += len(messages)
@@ -382,6 +389,7 @@ class Backlog:
             self._left[message.offset] = left
         else:
             del self._left[message.offset]
+            self.settled.append((message.offset, self._sizes.pop(message.offset)))
 
     def _next_behind(self, message: Message) -> None:
         key = message.id[:KEY_DIGITS]

@@ -20,11 +20,13 @@ from recipes._base.models import to_value
 from recipes.client.client import Client
 from recipes.client.in_time import closing
 from recipes.client.retry import Retry, is_outage, is_transient
+from recipes.client.safe_writes import shielded
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.client.unfinished import CUT_OFF
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.groupsubscriber.deadletters import LETTER_BYTES_MAX, DeadLetters
+from recipes.groupsubscriber.losses import count_handled_late, fold_expired
 from recipes.groupsubscriber.progress import Backlog, ShardProgress
 from recipes.partitioner import Partition
 from recipes.queue.job import retry_seconds
@@ -89,7 +91,7 @@ class Shard:
         self.is_working = False
         self._settings = settings
         self._client = settings.client
-        self._key = f"{settings.keys.group(settings.group)}shards/{partition.number:04d}"
+        self._key = settings.keys.shard(settings.group, partition.number)
         self._backlog = Backlog(ShardProgress(0), tries_max=settings.tries)
         self._subscriber: Subscriber | None = None
         self._stored_at = 0
@@ -274,6 +276,10 @@ class Shard:
             settings.on_gap(found)
             if not found.trimmed:
                 raise SessionLostError(f"{self._key}: the store began anew; the shard is taken over again")
+            try:
+                await shielded(fold_expired(self._client, settings.keys))  # before the record moves past the gap
+            except ClientError as error:
+                logger.warning("topic %s: lost messages were not counted: %s", settings.keys.name, error)
 
     async def _read_revived(self) -> None:
         """Hand out what was put aside and is to be handled once more, as it comes."""
@@ -362,8 +368,9 @@ class Shard:
         if self._subscriber is not None:
             self._backlog.read_through(self._subscriber.position)
         record = self._backlog.progress(self.partition.fencing_token if owner else 0).encode()
+        settled = len(self._backlog.settled)
         try:
-            await self._replace(record)
+            floor = await self._replace(record)
         except BaseException as error:
             self._changed.set()
             if isinstance(error, ClientError):
@@ -386,8 +393,14 @@ class Shard:
             if not waiter.done():
                 waiter.set_result(None)
         self._offer()
+        late = sum(count for offset, count in self._backlog.settled[:settled] if offset <= floor)
+        del self._backlog.settled[:settled]
+        if late:
+            await shielded(count_handled_late(self._client, self._settings.keys, self._settings.group, late))
 
-    async def _replace(self, record: bytes) -> None:
+    async def _replace(self, record: bytes) -> int:
+        """Write the record; return the topic's floor at that moment."""
+        keys = self._settings.keys
         retry = Retry(logger, self._key, on=is_outage)
         letters = self._settings.letters
         ends = [letters.ending(message) for message in self._ended]
@@ -395,8 +408,8 @@ class Shard:
         def commit(lasting: Sequence[Put]) -> Awaitable[TxnResult]:
             return self._client.txn(
                 when=[self.partition.guard(), ModRevision(self._key) == self._stored_at],
-                then=[Put(self._key, record), *lasting, *ends],
-                otherwise=[Get(self._key)],
+                then=[Get(keys.floor), Put(self._key, record), *lasting, *ends],
+                otherwise=[Get(keys.floor), Get(self._key)],
             )
 
         while True:
@@ -406,17 +419,18 @@ class Shard:
             except ClientError as error:
                 await retry.after(error)
                 continue
+            floor = keys.gone(result.range(0).first, ())
             if result.succeeded:
                 self._stored_at = result.revision
-                return
-            found = result.range(0).first
+                return floor
+            found = result.range(1).first
             if found is None or found.mod_revision <= self._stored_at:
                 raise self.partition.lost_error()
             if found.value != record and ShardProgress.decode(found.value).owner != self.partition.fencing_token:
                 raise self.partition.lost_error()
             self._stored_at = found.mod_revision  # an attempt of this member whose answer was lost
             if found.value == record:
-                return
+                return floor
 
     def _add_ends(self) -> None:
         """Choose what is written along with the record: the ends of revived messages, and new dead letters."""

@@ -20,7 +20,7 @@ from recipes.inventory.backlog import Backlog
 from recipes.inventory.layout import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import queue_of
 
-READ_PARTS = frozenset({"instances", "contenders", "shards", "count", "runs"})
+READ_PARTS = frozenset({"instances", "contenders", "shards", "lost", "policy", "count", "runs"})
 """Keys whose value or lease matters."""
 
 EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}

@@ -8,10 +8,12 @@ from datetime import datetime
 from typing import NamedTuple
 
 from recipes.cron.begun_runs import ENDED, FAILED, GIVEN_UP
+from recipes.groupsubscriber.losses import lost_count
 from recipes.groupsubscriber.progress import ShardProgress
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.lag import Shard
 from recipes.inventory.layout import RecipeKind
+from recipes.topic.policy import RetentionPolicy
 
 
 def instances_by_status(service: Resource) -> Counter[str]:
@@ -38,6 +40,20 @@ def held_since(lock: Resource) -> float:
 def lag_seconds(topic: Resource, group: str, now: float) -> float:
     """Return the age of the oldest message that a consumer group has not handled; 0 without one."""
     return max(0.0, now - topic.backlog.written.get(topic.backlog.lags[group].oldest, now))
+
+
+def retention_used(topic: Resource, group: str, now: float) -> float:
+    """Return a consumer group's lag as a fraction of the topic's retention; from 1 on it loses messages."""
+    record, lag = topic.parts["policy"].get("policy"), topic.backlog.lags[group]
+    if record is None or not lag.messages:
+        return 0.0
+    return RetentionPolicy.decode(record.text.encode()).used(lag.oldest, lag.messages, lag_seconds(topic, group, now))
+
+
+def lost_messages(topic: Resource, group: str) -> int:
+    """Return how many messages retention deleted before a consumer group had handled them."""
+    record = topic.parts["lost"].get(group)
+    return 0 if record is None else lost_count(record.text.encode())
 
 
 def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:

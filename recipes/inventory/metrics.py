@@ -35,6 +35,8 @@ GAUGES = {
     "pool_results": "Results that a pool of workers keeps.",
     "group_lag_messages": "Messages of a topic that a consumer group has not handled yet.",
     "group_lag_seconds": "Age of the oldest of those messages.",
+    "group_retention_used_ratio": "That lag as a fraction of the topic's retention; from 1 on, messages are lost.",
+    "group_lost_messages": "Messages that retention deleted before a consumer group had handled them.",
     "group_failed_messages": "Messages that a consumer group put aside.",
     "service_instances": "Instances of a service by state.",
     "locks": "Locks and elections that somebody holds.",
@@ -109,6 +111,8 @@ def _groups(catalog: Catalog, now: float) -> _Samples:
             labels = _labels(topic, group=group)
             yield "group_lag_messages", labels, lag.messages
             yield "group_lag_seconds", labels, figures.lag_seconds(topic, group, now)
+            yield "group_retention_used_ratio", labels, figures.retention_used(topic, group, now)
+            yield "group_lost_messages", labels, figures.lost_messages(topic, group)
             yield "group_failed_messages", labels, topic.backlog.dead.get(group, Pile()).size
 
 

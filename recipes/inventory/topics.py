@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
+from recipes.groupsubscriber.losses import lost_count
 from recipes.groupsubscriber.progress import ShardProgress
 from recipes.inventory.lag import Lag, Shard, read_lags
 from recipes.subscriber import TopicKeys
@@ -94,6 +95,11 @@ async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()
         keys.gone(result.range(2).first, result.range(3)),
         tuple(sorted(groups)),
     )
+
+
+async def lost_by_group(client: Client, keys: TopicKeys, groups: Iterable[str]) -> dict[str, int]:
+    """Return how many messages each of these consumer groups lost to retention."""
+    return {group: lost_count(item.value) if (item := await client.get(keys.lost(group))) else 0 for group in groups}
 
 
 async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:

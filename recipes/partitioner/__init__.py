@@ -260,6 +260,7 @@ class Partitioner(Openable):
         for change in changes:
             if change.new is None:
                 self._assignment = Assignment()
+                self._missing.set()  # the whole group may have been deleted
                 continue
             try:
                 self._assignment = Assignment.decode(change.new.value)

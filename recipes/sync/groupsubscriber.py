@@ -201,6 +201,20 @@ class GroupSubscriber(Openable):
         """
         return run(self._inner.retry(*ids, timeout=timeout))
 
+    def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the group with its progress and dead letters, atomically; return the number of keys removed.
+
+        The topic's messages stay. The group need not be joined.
+
+        Args:
+            force: Delete it even if members are running. They keep running, and start again with the oldest message.
+            timeout: Deadline in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: members are running; nothing was deleted.
+        """
+        return run(self._inner.delete(force=force, timeout=timeout))
+
     def open(self) -> Self:
         """Join the group.
 

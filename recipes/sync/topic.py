@@ -28,8 +28,12 @@ class Topic(BlockingProxy):
         client: The client; topics are below its namespace.
         name: The topic's name, without slashes.
         keep_messages: The newest so many are kept, at least; a tenth more may be there. None for no limit.
-        keep_seconds: Messages that this object publishes are kept for so long, at least. None for ever. Each object
-            makes leases of its own, so publish through one as long as you can.
+        keep_seconds: Messages that this object publishes are kept for so long, at least. None for no limit.
+        keep_bytes: The newest messages are kept until their values add up to this size; about a tenth more may be
+            there. Publishers read each message back once to measure it. None for no limit.
+
+    A message is deleted when any limit allows it, even if a consumer group has not handled it. Publishers enforce the
+    limits, so give all of them the same.
 
     ::
 
@@ -50,9 +54,15 @@ class Topic(BlockingProxy):
         *,
         keep_messages: int | None = MESSAGES_KEPT,
         keep_seconds: float | timedelta | None = None,
+        keep_bytes: int | None = None,
     ) -> None:
         self._inner = call(
-            source.Topic, inner_client(client), name, keep_messages=keep_messages, keep_seconds=keep_seconds
+            source.Topic,
+            inner_client(client),
+            name,
+            keep_messages=keep_messages,
+            keep_seconds=keep_seconds,
+            keep_bytes=keep_bytes,
         )
 
     @property
@@ -160,13 +170,25 @@ class Topic(BlockingProxy):
         )
 
     def trim(self, *, keep: int | None = None, through: int | None = None) -> int:
-        """Delete old messages; return how many.
+        """Delete old messages; return how many. This also works when the store is full.
 
         Args:
             keep: Keep the newest so many, and those published together with the oldest of them.
             through: Delete all up to and including this offset.
         """
         return run(self._inner.trim(keep=keep, through=through))
+
+    def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the topic with its messages, consumer groups and dead letters; return the number of keys removed.
+
+        Args:
+            force: Delete it even if members of its consumer groups are running. They keep running, as new groups.
+            timeout: Deadline of each request in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: members of a consumer group are running.
+        """
+        return run(self._inner.delete(force=force, timeout=timeout))
 
     def messages(self, *, after: int = 0, limit: int = 0) -> list[Message]:
         """Return what is stored now, oldest first.

@@ -331,6 +331,32 @@ tests:
             exp_annotations: {summary: "billing is 20m 0s behind in shop/orders."}
       - {alertname: RecipesGroupBehind, eval_time: 31m}
 
+  - name: RecipesGroupNearRetention comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_retention_used_ratio{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "0.4x9 0.6x19 0.4x10"}
+    alert_rule_test:
+      - {alertname: RecipesGroupNearRetention, eval_time: 10m}
+      - alertname: RecipesGroupNearRetention
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "billing lags by 60% of the retention of shop/orders."}
+      - {alertname: RecipesGroupNearRetention, eval_time: 31m}
+
+  - name: RecipesMessagesLost comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_lost_messages{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "0x9 300x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesMessagesLost, eval_time: 10m}
+      - alertname: RecipesMessagesLost
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "billing lost 300 of the messages in shop/orders."}
+      - {alertname: RecipesMessagesLost, eval_time: 31m}
+
   - name: RecipesMessagesFailed comes and goes
     interval: 1m
     input_series:

@@ -118,6 +118,22 @@ async def test_topics_tells_what_waits_also_when_later_messages_are_handled(kv: 
         assert (shard["waiting"], shard["offset"]) == (2, slow.message.offset - 1)
 
 
+async def test_topics_shows_lost_messages_and_deletes(kv: Client, kvctl: Kvctl) -> None:
+    async with Topic(kv, "orders").consume("billing", shards=1) as member:
+        await kvctl("topics", "publish", "orders", "handled")
+        await (await member.next(timeout=SECONDS)).done()
+        assert "running consumers" in await kvctl("topics", "delete", "orders", code=1)
+    for text in ("lost", "kept"):
+        await kvctl("topics", "publish", "orders", text, "--keep-bytes", "4")
+    (shard,) = json.loads(await kvctl("topics", "orders", "-w", "json"))
+    assert (shard["waiting"], shard["lost"]) == (1, 1)
+    assert "group name" in await kvctl("topics", "delete", "orders", "--group", "", code=128)
+    deleted = await kvctl("topics", "delete", "orders", "--group", "billing")
+    assert deleted == "group billing of topic orders deleted: 5 keys removed\n"
+    assert await kvctl("topics", "delete", "orders") == "topic orders deleted: 3 keys removed\n"
+    assert not await kv.range("", prefix=True)
+
+
 async def test_queue(kv: Client, kvctl: Kvctl) -> None:
     await Queue(kv, "mail").put("later", delay=3600)
     jobs = Queue(kv, "mail-out", max_tries=1)

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -24,6 +25,7 @@ from recipes import (
     Topic,
 )
 from recipes import groupsubscriber as groupsubscriber_module
+from recipes._parts import expiry
 from recipes.groupsubscriber.shard import REVIVED_MAX
 from recipes.subscriber import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
@@ -485,7 +487,9 @@ async def test_members_that_come_go_and_fail_at_random_lose_nothing_and_keep_the
     assert len(settled) == len(set(settled))  # what was told to be done never comes again
 
 
-async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(kv: Client) -> None:
+async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     topic = Topic(kv, "orders", keep_seconds=1)
     forever = Topic(kv, "orders")
     first = await forever.publish("stays")
@@ -498,17 +502,18 @@ async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(kv: C
         late.close()
         await deletions.next(SECONDS)
     assert [message.text for message in await topic.messages()] == ["stays"]
+    monkeypatch.setattr(expiry, "time", SimpleNamespace(time=lambda: 0.0))  # one time slot
     for _ in range(2):  # the second time out of the floor, after a new bucket has tidied up
         late = forever.subscribe(after=first)
         assert await late.next(SECONDS) == Resync(after=first, trimmed=offset)
         late.close()
         informed = forever.subscribe(after=offset)
-        await topic.publish("next")
+        await Topic(kv, "orders", keep_seconds=600).publish("next")
         message = await informed.next(SECONDS)
         assert isinstance(message, Message)
         informed.close()
     keys = [item.key for item in await kv.range("topics.buckets/", prefix=True)]
-    assert len(keys) == 2, keys
+    assert len(keys) == 3, keys  # the live bucket's two, and the policy
     floor = await kv.get("topics.floor/orders")
     assert floor is not None
     assert floor.text == str(offset)

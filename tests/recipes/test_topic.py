@@ -6,8 +6,8 @@ import pytest
 
 from recipes import Client, Message, OutcomeUnknownError, Resync, Subscriber, Topic
 from recipes import subscriber as subscriber_module
-from recipes import topic as topic_module
 from recipes.testing import FaultProxy, compact, drop_connection
+from recipes.topic import retention
 from tests.recipes.conftest import Connect
 
 pytestmark = pytest.mark.asyncio
@@ -233,7 +233,7 @@ async def test_an_offset_that_the_store_has_not_reached_is_of_another_store(kv: 
 
 
 async def test_trim(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(topic_module, "TRIM_KEYS", 3)
+    monkeypatch.setattr(retention, "TRIM_KEYS", 3)
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(10)]
     assert await topic.trim(through=offsets[4]) == 5

@@ -121,7 +121,6 @@ def serve(kv, cache, events, news):
     asyncio.run(child(kv, cache, events, news))
 
 async def child(kv, cache, events, news):
-    news._retention._until = 0                        # so that the messages need a new lease
     await publish(news)
     await cache.wait_for(lambda cache: cache["app/x"].text == "2", timeout=60)
     assert cache.stale_seconds == 0

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from recipes.console import values
 from recipes.console.applications import elsewhere
 from recipes.console.visit import Follow, Page, Visit
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.topics import ShardState, read_topic, shards, topics
+from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topics
 from recipes.subscriber import TopicKeys
 
 LATEST = 10
@@ -26,6 +26,7 @@ class Group:
         waiting: Messages that it has not handled.
         failing: Messages that failed, and are tried again.
         dead: Messages that it gave up.
+        lost: Messages that retention deleted before it had handled them.
         shards: The shards.
     """
 
@@ -33,6 +34,7 @@ class Group:
     waiting: int
     failing: int
     dead: int
+    lost: int
     shards: tuple[ShardState, ...]
 
 
@@ -51,7 +53,7 @@ async def show(visit: Visit) -> Page:
     )
     details = {
         "topic": topic,
-        "groups": _groups(states),
+        "groups": _groups(states, await lost_by_group(visit.recipes, keys, {state.group for state in states})),
         "latest": [(item, values.brief(item.value)) for item in latest],
     }
     return Page("topic.html", name, details, _follows(visit, f"{name}/"), every=5.0)
@@ -61,7 +63,7 @@ def _follows(visit: Visit, rest: str) -> tuple[Follow, ...]:
     return visit.below(f"topics/{rest}"), visit.below(f"topics.groups/{rest}")
 
 
-def _groups(states: Sequence[ShardState]) -> list[Group]:
+def _groups(states: Sequence[ShardState], lost: Mapping[str, int]) -> list[Group]:
     by_name: dict[str, list[ShardState]] = {}
     for state in states:
         by_name.setdefault(state.group, []).append(state)
@@ -71,6 +73,7 @@ def _groups(states: Sequence[ShardState]) -> list[Group]:
             sum(state.waiting for state in found),
             sum(state.failing for state in found),
             sum(state.dead for state in found),
+            lost[name],
             tuple(found),
         )
         for name, found in by_name.items()

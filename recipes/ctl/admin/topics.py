@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.topics import shards, topics
+from recipes.inventory.topics import lost_by_group, shards, topics
 from recipes.subscriber import TopicKeys
 from recipes.topic import Topic
 
@@ -20,10 +21,10 @@ def run(invocation: Invocation) -> None:
     """Print the topics, or the groups of one."""
     topic = one_name(invocation, "topic")
     if topic is None:
-        columns = ("topic", "messages", "oldest", "newest", "gone", "groups")
+        columns: tuple[str, ...] = ("topic", "messages", "oldest", "newest", "gone", "groups")
         show(invocation, listed(invocation, RecipeKind.TOPIC, _topics), columns)
     else:
-        columns = ("group", "shard", "offset", "waiting", "failing", "dead")
+        columns = ("group", "shard", "offset", "waiting", "failing", "dead", "lost")
         show(
             invocation,
             listed(invocation, RecipeKind.TOPIC, lambda client: _groups(client, TopicKeys(topic)), topic),
@@ -50,6 +51,19 @@ def retry(invocation: Invocation) -> None:
         text = f"{count} of {len(set(ids))} given back: {group} has put no others of these aside"
         raise CommandError(EXIT_ERROR, text)
     invocation.line(f"{name}, {group}: {count} given back")
+
+
+def delete(invocation: Invocation) -> None:
+    """Delete a topic, or one of its consumer groups."""
+    if "group" not in invocation.flags.given:
+        run_delete(invocation, "topic", lambda client, name, force: Topic(client, name).delete(force=force))
+        return
+    group = invocation.flags.text("group")
+    run_delete(
+        invocation,
+        f"group {group} of topic",
+        lambda client, name, force: Topic(client, name).consume(group).delete(force=force),
+    )
 
 
 async def _dead(client: Client, name: str, group: str) -> list[Record]:
@@ -80,6 +94,8 @@ async def _topics(client: Client) -> list[Record]:
 
 
 async def _groups(client: Client, keys: TopicKeys) -> list[Record]:
+    states = await shards(client, keys)
+    lost = await lost_by_group(client, keys, {one.group for one in states})  # shown in a group's first row
     return [
         {
             "group": one.group,
@@ -88,6 +104,7 @@ async def _groups(client: Client, keys: TopicKeys) -> list[Record]:
             "waiting": one.waiting,
             "failing": one.failing,
             "dead": one.dead,
+            "lost": lost.pop(one.group, None),
         }
-        for one in await shards(client, keys)
+        for one in states
     ]

@@ -110,10 +110,10 @@ def undelete_command(group: str) -> Command:
     )
 
 
-def _delete(arguments: str, short: str, run: str) -> Command:
+def _delete(arguments: str, short: str, run: str, *flags: Flag) -> Command:
     """Declare the ``delete`` subcommand of a recipe."""
     force = Flag("force", False, "delete it even if consumers are running")
-    return Command(f"delete {arguments}", short, run, flags=(force,), bare_is_name=True)
+    return Command(f"delete {arguments}", short, run, flags=(force, *flags), bare_is_name=True)
 
 
 def recipe_commands() -> tuple[Command, ...]:
@@ -192,6 +192,12 @@ def recipe_commands() -> tuple[Command, ...]:
                     "retry <topic> <group> [id...]",
                     "Has a consumer group handle what it put aside once more: messages with these ids, or all",
                     "recipes.ctl.admin.topics:retry",
+                ),
+                _delete(
+                    "<topic>",
+                    "Deletes a topic with its messages, consumer groups and dead letters",
+                    "recipes.ctl.admin.topics:delete",
+                    Flag("group", "", "delete only this consumer group, with its progress and dead letters"),
                 ),
             ),
             group=RECIPES,

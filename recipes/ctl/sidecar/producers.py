@@ -40,7 +40,8 @@ def publish(invocation: Invocation) -> None:
 
     async def send(client: Client) -> int:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
-        topic = Topic(client, name, keep_messages=most or None, keep_seconds=keep or None)
+        size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
+        topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
         return await topic.publish(value, key=flags.text("ordering-key") or None, id=_id(invocation))
 
     _send_and_print(invocation, "offset", send)

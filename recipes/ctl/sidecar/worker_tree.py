@@ -76,6 +76,7 @@ def topic_commands() -> tuple[Command, ...]:
             flags=(
                 Flag("ordering-key", "", "messages with the same key are handled one after the other, in their order"),
                 Flag("keep-messages", 100_000, "the topic is trimmed to so many messages; 0 for no limit"),
+                Flag("keep-bytes", 0, "the topic is trimmed to so many bytes of messages; 0 for no limit"),
                 Flag("keep", 0, "how long this message is kept (for ever when not given)", kind=DURATION),
                 _ID,
             ),

@@ -107,6 +107,27 @@ async def test_consumer_groups(kv: Client, exported: Exported, namespace: str) -
         await exported.reach("group_lag_seconds", 0)
 
 
+@pytest.mark.parametrize("limit", [{"keep_messages": 10}, {"keep_messages": None, "keep_bytes": 100}])
+async def test_a_group_is_reported_before_and_after_it_loses_messages(
+    kv: Client, exported: Exported, namespace: str, limit: dict[str, int]
+) -> None:
+    topic = Topic(kv, "orders", **limit)
+    async with topic.consume("billing", shards=1) as group:
+        await topic.publish("x" * 10)
+        await (await group.next(timeout=SECONDS)).done()
+    for _ in range(6):
+        await topic.publish("x" * 10)
+    await exported.reach("group_retention_used_ratio", 0.6, group="billing")
+    assert exported.values("group_lost_messages") == [0]
+    assert exported.concerns() == [f"Group billing is about to lose messages in orders of {namespace}"]
+    for _ in range(7):
+        await topic.publish("x" * 10)
+    await exported.reach("group_lost_messages", 3)
+    assert f"Group billing lost 3 messages in orders of {namespace}" in exported.concerns()
+    await kv.delete("topics.groups/orders/billing/lost")
+    await exported.reach("group_lost_messages", 0)
+
+
 async def test_a_service_is_remembered_for_a_day_after_its_last_instance(kv: Client, exported: Exported) -> None:
     await kv.put("services/other/url", "somebody else's")
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="eu/1", ttl=600):

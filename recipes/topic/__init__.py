@@ -5,7 +5,7 @@ Keys, below the client's namespace:
 ===========================  ===================================================================================
 ``topics/<topic>/<id>``      one a message; the id begins with 8 hexadecimal digits that choose the message's shard
 ``topics.floor/<topic>``     the highest offset that was trimmed
-``topics.buckets/<topic>/``  time buckets, see below
+``topics.buckets/<topic>/``  time buckets, and the retention limits as ``policy/live``
 ``topics.groups/<topic>/``   how far consumer groups are: :mod:`recipes.groupsubscriber`
 ``topics.dead/<topic>/``     messages that a consumer group gave up: :mod:`recipes.groupsubscriber.deadletters`
 ===========================  ===================================================================================
@@ -14,46 +14,29 @@ A message's offset is its mod revision, so all subscribers see one total order, 
 has to remember. :mod:`recipes.subscriber` reads.
 
 A topic is for events, not for bulk: the store keeps everything in memory, and stops all writes when its quota is used
-up. So a message has a size limit, and a topic has an end: the oldest messages go when there are too many, or when their
-time has passed. Subscribers that had not read them are told.
-
-Messages that are kept for a time go by themselves, with a lease. One lease serves many messages: a publisher attaches
-all of a tenth of the time to the same one, a *bucket*, then makes the next. The lease lives longer by that tenth, so
-every message stays at least as long as was promised. No clock but the publisher's own steady one matters. A bucket has
-two keys below ``topics.buckets/<topic>/``:
-
-- ``<lease hex>`` is written with each message, so its mod revision is the offset of the bucket's last message. The key
-  stays when the lease has ended, and so tells subscribers which messages they missed;
-- ``<lease hex>/live`` goes with the lease, which tells that the messages are gone.
-
-A publisher that makes a bucket enters those that have ended into the topic's floor, and removes their keys.
+up. So a message has a size limit, and the oldest messages are deleted when the topic exceeds a count, a size or an age
+(:mod:`recipes.topic.retention`). Subscribers that had not read them are notified.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import math
-import random
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from hashlib import blake2b
 
 from recipes._base.arguments import duration, plain_name, whole_number
 from recipes._base.models import Storable, to_value
+from recipes._parts.deletion import delete_unless_in_use
 from recipes.client.client import Client
-from recipes.client.clock import now
-from recipes.client.forking import tell_after_fork
 from recipes.client.safe_writes import commit_once
-from recipes.client.txn import Delete, Get, ModRevision, Operation, Put, Txn
-from recipes.client.types import KeyValue
-from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError, UnavailableError
+from recipes.client.txn import Delete, Operation, Put
+from recipes.errors import LeaseNotFoundError
 from recipes.groupsubscriber import GroupSubscriber
-from recipes.session import TTL_SECONDS_MIN
 from recipes.subscriber import Message, Subscriber, TopicKeys
-
-logger = logging.getLogger(__name__)
+from recipes.topic.policy import RetentionPolicy
+from recipes.topic.retention import Retention
 
 MESSAGES_KEPT = 100_000
 """Messages that a topic keeps unless told otherwise."""
@@ -64,23 +47,11 @@ MESSAGE_BYTES_MAX = 1024 * 1024
 BATCH_MESSAGES_MAX = 60
 """Messages of one :meth:`Topic.publish_many`, in a txn of at most 128 operations."""
 
-TRIM_KEYS = 100
-"""Messages deleted in one txn, below the limit of 128 operations."""
-
-TRIM_LOOKED_AT = 10_000
-"""Keys read at a time to find out where to trim."""
-
-TRIM_EVERY_MAX = 1000
-"""After so many messages at the latest a publisher looks whether there are too many."""
+DELETED_GROUPS = 100
+"""Consumer groups deleted in one txn, of at most 128 operations."""
 
 ID_BYTES = 8
 """Random bytes in a message's id."""
-
-BUCKETS = 10
-"""Stretches into which the time is divided: a message may stay longer than promised by one of them."""
-
-ENDED_AT_ONCE = 50
-"""Ended buckets that are removed in one txn, of at most 128 operations."""
 
 
 class Topic:
@@ -90,8 +61,12 @@ class Topic:
         client: The client; topics are below its namespace.
         name: The topic's name, without slashes.
         keep_messages: The newest so many are kept, at least; a tenth more may be there. None for no limit.
-        keep_seconds: Messages that this object publishes are kept for so long, at least. None for ever. Each object
-            makes leases of its own, so publish through one as long as you can.
+        keep_seconds: Messages that this object publishes are kept for so long, at least. None for no limit.
+        keep_bytes: The newest messages are kept until their values add up to this size; about a tenth more may be
+            there. Publishers read each message back once to measure it. None for no limit.
+
+    A message is deleted when any limit allows it, even if a consumer group has not handled it. Publishers enforce the
+    limits, so give all of them the same.
 
     ::
 
@@ -110,17 +85,17 @@ class Topic:
         *,
         keep_messages: int | None = MESSAGES_KEPT,
         keep_seconds: float | timedelta | None = None,
+        keep_bytes: int | None = None,
     ) -> None:
         self.name = plain_name("topic", name)
         self._client = client
         self._keys = TopicKeys(name)
-        self._keep = None if keep_messages is None else whole_number("keep_messages", keep_messages)
-        self._retention: Retention | None = None
-        if keep_seconds is not None:
-            self._retention = Retention(client, self._keys, duration("keep_seconds", keep_seconds))
-        self._trim_every = min(TRIM_EVERY_MAX, max(1, (self._keep or 0) // 10))
-        # Begun anywhere, so that a thousand processes that publish one message each look once, not never.
-        self._untrimmed = random.randrange(self._trim_every)
+        policy = RetentionPolicy(
+            None if keep_messages is None else whole_number("keep_messages", keep_messages),
+            None if keep_bytes is None else whole_number("keep_bytes", keep_bytes),
+            None if keep_seconds is None else duration("keep_seconds", keep_seconds),
+        )
+        self._retention = Retention(client, self._keys, policy)
 
     async def publish(
         self,
@@ -178,37 +153,19 @@ class Topic:
         unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
         names = [f"{unique}-{place:02d}" for place in range(len(values))]
         while True:
-            lease_id = 0
-            puts: list[Operation] = []
-            if self._retention is not None:
-                lease_id, bucket = await self._retention.bucket(timeout=timeout)
-                puts.append(Put(bucket, ""))
+            lease_id = await self._retention.bucket(timeout)
+            puts: list[Operation] = [Put(self._keys.bucket(lease_id), "")] if lease_id else []
             puts += [Put(name, value, lease=lease_id or None) for name, value in zip(names, stored, strict=True)]
             try:
                 offset = await commit_once(self._client, names[0], puts, timeout=timeout, id=id)
             except LeaseNotFoundError:
-                if self._retention is None:
+                if not lease_id:
                     raise
-                self._retention.drop(lease_id)  # this process stood still for longer than messages are kept
+                self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
                 continue
             assert offset is not None, "a publication has no conditions"
-            await self._trim_now_and_then(len(values))
+            await self._retention.published(len(values), size)
             return offset
-
-    async def _trim_now_and_then(self, published: int) -> None:
-        if self._keep is None:
-            return
-        self._untrimmed += published
-        if self._untrimmed < self._trim_every:
-            return
-        self._untrimmed = 0
-        try:
-            deleted = await self.trim(keep=self._keep)
-        except ClientError as error:  # the message is published; the next publisher trims
-            logger.warning("topic %s was not trimmed: %s", self.name, error)
-            return
-        if deleted:
-            logger.info("topic %s: %d messages beyond the newest %d are gone", self.name, deleted, self._keep)
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
         """Return a subscriber: read its ``messages()``, or itself to get a ``Resync`` too, where some are lost.
@@ -269,7 +226,7 @@ class Topic:
         )
 
     async def trim(self, *, keep: int | None = None, through: int | None = None) -> int:
-        """Delete old messages; return how many.
+        """Delete old messages; return how many. This also works when the store is full.
 
         Args:
             keep: Keep the newest so many, and those published together with the oldest of them.
@@ -278,50 +235,45 @@ class Topic:
         if (keep is None) == (through is None):
             raise ValueError("give keep or through")
         if through is not None:
-            return await self._trim_through(whole_number("through", through, least=0))
+            return await self._retention.trim(through=whole_number("through", through, least=0))
         assert keep is not None
-        whole_number("keep", keep, least=0)
-        deleted = 0
-        while True:
-            count = (await self._client.range(self._keys.messages, prefix=True, count_only=True)).count
-            surplus = min(count - keep, TRIM_LOOKED_AT)
-            if surplus <= 0:
-                return deleted
-            oldest = await self._client.range(
-                self._keys.messages, prefix=True, sort_by="mod", limit=surplus + 1, keys_only=True
-            )
-            if len(oldest) > surplus:
-                last = oldest[surplus].mod_revision - 1
-            elif keep == 0 and oldest:
-                last = oldest[-1].mod_revision
-            else:
-                return deleted  # others trimmed meanwhile
-            now = await self._trim_through(last)
-            if not now:
-                return deleted
-            deleted += now
+        return await self._retention.trim(keep=whole_number("keep", keep, least=0))
 
-    async def _trim_through(self, through: int) -> int:
-        deleted = 0
-        while True:
-            page = await self._client.range(
-                self._keys.messages,
-                prefix=True,
-                max_mod_revision=through,
-                sort_by="mod",
-                limit=TRIM_KEYS,
-                keys_only=True,
-            )
-            if not page:
-                return deleted
-            floor = await self._client.get(self._keys.floor)
-            highest = max(page[-1].mod_revision, 0 if floor is None else int(floor.value))
-            result = await self._client.txn(
-                when=[ModRevision(self._keys.floor) == (0 if floor is None else floor.mod_revision)],
-                then=[Put(self._keys.floor, str(highest)), *_deletes(page)],
-            )
-            if result:
-                deleted += len(page)
+    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
+        """Delete the topic with its messages, consumer groups and dead letters; return the number of keys removed.
+
+        Args:
+            force: Delete it even if members of its consumer groups are running. They keep running, as new groups.
+            timeout: Deadline of each request in seconds; defaults to the client's.
+
+        Raises:
+            InUseError: members of a consumer group are running.
+        """
+        client, keys = self._client, self._keys
+        # Partitioners are deleted by name: the prefix "orders@" would also match those of the topic "orders@eu".
+        groups = {item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)}
+        partitions = [keys.partitions(group) for group in sorted(groups)]
+        steps = [partitions[at : at + DELETED_GROUPS] for at in range(0, len(partitions) or 1, DELETED_GROUPS)]
+        buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)
+
+        async def remove(step: Sequence[str], deletes: Sequence[Delete]) -> int:
+            members = [f"{prefix}members/" for prefix in step]
+            what = f"topic {self.name!r}"
+            return await delete_unless_in_use(client, what, deletes, in_use=members, force=force, timeout=timeout)
+
+        for step in steps[1:]:
+            await remove(step, [])  # refuse before anything is deleted
+        removed = 0
+        for step in steps:
+            deletes = [Delete(prefix, prefix=True) for prefix in step]
+            if step is steps[-1]:
+                prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
+                deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
+            removed += await remove(step, deletes)
+        for lease_id in {item.lease_id for item in buckets} - {0}:  # running publishers then open a new bucket
+            with suppress(LeaseNotFoundError):
+                await client.revoke_lease(lease_id, timeout=timeout)
+        return removed
 
     async def messages(self, *, after: int = 0, limit: int = 0) -> list[Message]:
         """Return what is stored now, oldest first.
@@ -341,73 +293,5 @@ class Topic:
         return f"Topic({self.name!r})"
 
 
-class Retention:
-    """The leases with which one publisher's messages go when their time has passed.
-
-    Args:
-        client: The client.
-        keys: The topic's keys.
-        seconds: How long messages are to be kept.
-    """
-
-    def __init__(self, client: Client, keys: TopicKeys, seconds: float) -> None:
-        self._client = client
-        self._keys = keys
-        self._bucket_seconds = max(TTL_SECONDS_MIN, math.ceil(seconds / BUCKETS))
-        self._ttl = math.ceil(seconds) + self._bucket_seconds
-        self._lease_id = 0
-        self._until = 0.0
-        self._making = asyncio.Lock()
-        tell_after_fork(self)
-
-    def after_fork(self) -> None:
-        """Share the lease with the parent, and wait for none of its tasks."""
-        self._making = asyncio.Lock()
-
-    async def bucket(self, *, timeout: float | timedelta | None) -> tuple[int, str]:
-        """Return the lease for messages published now, and the key to write with them.
-
-        Raises:
-            UnavailableError: no lease could be had.
-        """
-        async with self._making:
-            if not self._lease_id or now() >= self._until:
-                try:
-                    await self._make(timeout)
-                except OutcomeUnknownError as error:  # what it left behind ends by itself
-                    raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
-            return self._lease_id, f"{self._keys.buckets}{self._lease_id:x}"
-
-    def drop(self, lease_id: int) -> None:
-        """Make a new bucket for the next message: this lease is gone."""
-        if lease_id == self._lease_id:
-            self._lease_id = 0
-
-    async def _make(self, timeout: float | timedelta | None) -> None:
-        until = now() + self._bucket_seconds
-        lease_id = await self._client.grant_lease(self._ttl, lease_id=secrets.randbits(62) + 1, timeout=timeout)
-        found = await self._client.txn(
-            then=[Get(self._keys.floor), Get(self._keys.buckets, prefix=True, keys_only=True)], timeout=timeout
-        )
-        floor, buckets = found.range(0).first, found.range(1)
-        names = {item.key for item in buckets}
-        ended = [name for name in names if not name.endswith("/live") and f"{name}/live" not in names][:ENDED_AT_ONCE]
-        live = Put(f"{self._keys.buckets}{lease_id:x}/live", "", lease=lease_id)
-        tidy: list[Operation] = []
-        if ended:
-            gone = self._keys.gone(floor, buckets)
-            seen = 0 if floor is None else floor.mod_revision
-            # Somebody else may be tidying up too; then it is done already.
-            tidy = [
-                Txn([ModRevision(self._keys.floor) == seen], [Put(self._keys.floor, str(gone)), *map(Delete, ended)])
-            ]
-        await self._client.txn(then=[live, *tidy], timeout=timeout)
-        self._lease_id, self._until = lease_id, until
-
-
 def _hash(key: str) -> int:
     return int.from_bytes(blake2b(key.encode("utf-8", "surrogateescape"), digest_size=4).digest(), "big")
-
-
-def _deletes(page: Iterable[KeyValue]) -> list[Operation]:
-    return [Delete(item.raw_key) for item in page]

@@ -1,0 +1,61 @@
+"""A topic's retention limits, as its publishers record them for monitoring. Pure.
+
+The record also holds the size index for ``keep_bytes``. The store does not report the size of a range, so publishers
+read each message once and sum the sizes up in *segments*, each a twentieth of the limit. The oldest segment is trimmed
+when the others hold enough.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+
+SEGMENTS = 20
+"""Segments that ``keep_bytes`` is divided into."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionPolicy:
+    """How much of a topic is kept; None stands for no limit.
+
+    Attributes:
+        keep_messages: The number of messages.
+        keep_bytes: The size of their values.
+        keep_seconds: Their age.
+        segments: The last offset and the size of each segment, oldest first.
+    """
+
+    keep_messages: int | None = None
+    keep_bytes: int | None = None
+    keep_seconds: float | None = None
+    segments: tuple[tuple[int, int], ...] = ()
+
+    def encode(self) -> bytes:
+        """Return the record."""
+        return json.dumps(asdict(self)).encode()
+
+    @classmethod
+    def decode(cls, record: bytes) -> RetentionPolicy:
+        """Read a record. Anything else counts as no limits, and the next publisher overwrites it."""
+        try:
+            parsed = json.loads(record)
+            messages, size, seconds = (parsed[name] or 0 for name in ("keep_messages", "keep_bytes", "keep_seconds"))
+            segments = tuple((int(offset), int(size)) for offset, size in parsed["segments"])
+            return cls(int(messages) or None, int(size) or None, float(seconds) or None, segments)
+        except (ValueError, KeyError, TypeError, OverflowError):
+            return cls()
+
+    def used(self, offset: int, messages: int, seconds: float) -> float:
+        """Return how much of its retention a message has used up; at 1 it may be deleted.
+
+        Args:
+            offset: The message's offset.
+            messages: How many messages there are from that offset on.
+            seconds: The message's age.
+
+        >>> RetentionPolicy(keep_messages=100, keep_seconds=60).used(7, 25, 30)
+        0.5
+        """
+        size = sum(size for last, size in self.segments if last >= offset)
+        pairs = (messages, self.keep_messages), (size, self.keep_bytes), (seconds, self.keep_seconds)
+        return max((amount / limit for amount, limit in pairs if limit), default=0.0)

@@ -1,0 +1,107 @@
+"""Deleting a topic or a consumer group: everything it stored, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, InUseError, Message, Partitioner, Topic
+from tests.recipes.conftest import Connect
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+async def keys(kv: Client) -> set[str]:
+    return {item.key for item in await kv.range("", prefix=True, keys_only=True)}
+
+
+async def use(kv: Client, name: str, group: str) -> None:
+    """Leave a key of every kind behind."""
+    topic = Topic(kv, name, keep_messages=2)
+    await topic.publish("revived")
+    await topic.publish(bytes([200]) * 300_000)
+    async with topic.consume(group, shards=1) as member:
+        await (await member.next(timeout=SECONDS)).reject()
+        await (await member.next(timeout=SECONDS)).reject()
+    await member.retry((await member.dead_letters())[0].message.id)
+    for number in range(3):
+        await topic.publish(str(number))
+
+
+async def test_a_topic_is_deleted_without_its_neighbours(kv: Client) -> None:
+    await use(kv, "orders2", "billing")
+    await use(kv, "orders@eu", "billing")
+    await (await Partitioner(kv, "orders@home", 1).open()).close()
+    neighbours = await keys(kv)
+    await use(kv, "orders", "billing")
+    await Topic(kv, "orders", keep_seconds=3600).publish("its lease goes too")
+    stored = await keys(kv) - neighbours
+    assert len({key.partition("/")[0] for key in stored}) == 8
+    assert await Topic(kv, "orders").delete() == len(stored)
+    assert await keys(kv) == neighbours
+    assert await Topic(kv, "orders").delete() == 0
+
+
+async def test_a_group_is_deleted_without_its_topic_or_other_groups(kv: Client) -> None:
+    await use(kv, "orders", "billing")
+    topic = Topic(kv, "orders")
+    await (await topic.consume("billing2").open()).close()
+    before = await keys(kv)
+    stored = {key for key in before if "billing/" in key}
+    assert await topic.consume("billing").delete() == len(stored)
+    assert await keys(kv) == before - stored
+    async with topic.consume("billing", shards=2) as member:  # a new group, with another number of shards
+        assert (await member.next(timeout=SECONDS)).message.text in "12"
+
+
+async def test_a_topic_with_more_groups_than_fit_into_a_txn(kv: Client) -> None:
+    for number in range(130):
+        await asyncio.gather(
+            kv.put(f"topics.groups/orders/{number}/begin", "oldest"), kv.put(f"partitions/orders@{number}/count", "8")
+        )
+    member = await Topic(kv, "orders").consume("zz").open()
+    with pytest.raises(InUseError):
+        await Topic(kv, "orders").delete()
+    await member.close()
+    stored = await keys(kv)
+    assert len(stored) >= 262
+    assert await Topic(kv, "orders").delete() == len(stored)
+    assert not await keys(kv)
+
+
+@pytest.mark.parametrize("what", ["topic", "group"])
+async def test_running_members_block_the_deletion_and_survive_a_forced_one(
+    kv: Client, connect: Connect, what: str
+) -> None:
+    topic = Topic(kv, "orders")
+    doomed = topic if what == "topic" else topic.consume("billing")
+    handled: asyncio.Queue[Message] = asyncio.Queue()
+    member = Topic(await connect(), "orders").consume("billing", shards=2)
+    running = asyncio.create_task(member.run(handled.put))
+    await topic.publish("before")
+    await asyncio.wait_for(handled.get(), SECONDS)
+    with pytest.raises(InUseError, match="running consumers"):
+        await doomed.delete()
+    assert len(await topic.messages()) == 1
+    assert await doomed.delete(force=True) > 0
+    async with asyncio.timeout(SECONDS):
+        while len(await kv.range("topics.groups/orders/billing/shards/", prefix=True)) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        await topic.publish("after")
+        while (await handled.get()).text != "after":
+            pass
+    member.stop()
+    await running
+
+
+async def test_a_publisher_goes_on_after_the_deletion_without_a_false_gap(kv: Client, connect: Connect) -> None:
+    topic = Topic(await connect(), "orders", keep_seconds=3600)
+    before = await topic.publish("before")
+    await Topic(kv, "orders").delete()
+    await topic.publish("after")
+    async with topic.subscribe(after=before) as subscriber:
+        assert isinstance(await subscriber.next(SECONDS), Message)
+    await topic.delete()
