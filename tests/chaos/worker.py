@@ -53,8 +53,10 @@ EXPECTED = (*NO_EFFECT, OutcomeUnknownError, SessionLostError, AcquireTimeoutErr
 HOLD_SECONDS = {"lock": 0.1, "shared": 0.05, "nested": 0.05, "leader": 0.7, "cron": 0.2}
 """Between the two writes of a critical section."""
 
-THINK_SECONDS = {"lock": 0.5, "nested": 1.5, "lead": 0.2, "produce": 0.5}
+THINK_SECONDS = {"lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2}
 """The mean wait between two iterations of each loop; it keeps the campaign well under one core."""
+
+SHARED_EVERY_SECONDS = 5
 
 POISON_SECONDS, FILE_SECONDS = 0.2, 0.5
 """A poison item kills its worker while the healthy ones beside it are still being handled."""
@@ -284,7 +286,7 @@ class BlockingWorker(Worker):
 
     def book(self, job: sync.Job) -> None:
         with self.reporting():
-            if time.monotonic() - self._shared_at > 3:
+            if time.monotonic() - self._shared_at > SHARED_EVERY_SECONDS:
                 self._shared_at = time.monotonic()
                 asyncio.run(self._share_a_lock())
             if self.rng.random() < 0.1:
