@@ -411,5 +411,3 @@ class Attempts(Retry):
     def timeout(self) -> float:
         """How many seconds the next attempt may take."""
         return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self.remaining))
-
-    pause = Retry.backoff

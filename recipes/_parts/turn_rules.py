@@ -22,10 +22,10 @@ from typing import TypeAlias
 from kvserver.proto.conventions import prefix_end
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Get, Put, Value, Version
-from recipes.client.types import KeyValue
+from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import OutcomeUnknownError, SizeConflictError
 
-Before: TypeAlias = Sequence[Sequence[KeyValue]]
+Before: TypeAlias = Sequence[RangeResult | list[KeyValue]]
 """The keys found by each read of :meth:`Exclusive.before`."""
 
 STRIDE_MAX = 16

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import cast, overload
+from typing import overload
 
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
@@ -37,7 +37,7 @@ def expire_session(session: Session | BlockingSession) -> Coroutine[object, obje
         session: An open session. Await the result, unless it is one of ``recipes.sync``.
     """
     if isinstance(session, BlockingSession):
-        return bridge.run(_expire(cast("Session", session._inner)))
+        return bridge.run(_expire(session._inner))
     return _expire(session)
 
 
@@ -57,7 +57,7 @@ def pause_session(session: Session | BlockingSession) -> None:
     Its local clock runs on, as a stopped process's does.
     """
     if isinstance(session, BlockingSession):
-        bridge.call(pause_session, cast("Session", session._inner))
+        bridge.call(pause_session, session._inner)
     elif session._keeper is not None:
         unnamed_leases.discard(session._keeper.lease_id)  # no later lock is to get a lease that nobody renews
         session._hub().remove(session._keeper)
@@ -66,7 +66,7 @@ def pause_session(session: Session | BlockingSession) -> None:
 def resume_session(session: Session | BlockingSession) -> None:
     """Let a paused session go on, as if its process were continued."""
     if isinstance(session, BlockingSession):
-        bridge.call(resume_session, cast("Session", session._inner))
+        bridge.call(resume_session, session._inner)
     elif session._keeper is not None:
         session._hub().add(session._keeper)
 

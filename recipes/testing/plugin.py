@@ -25,7 +25,7 @@ from recipes.testing.node import EmbeddedNode
 try:
     from pytest_asyncio import fixture as async_fixture
 except ImportError:  # a blocking suite needs no plugin for asyncio
-    from pytest import fixture as async_fixture  # type: ignore[assignment]  # noqa: PT013
+    from pytest import fixture as async_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _numbers = itertools.count(1)
 

@@ -35,7 +35,7 @@ from recipes import (
     Work,
     WorkJob,
 )
-from recipes.errors import may_pass
+from recipes.errors import is_transient
 from tests.soak import stacks
 from tests.soak.record import TICK_SECONDS, Task
 
@@ -63,7 +63,7 @@ async def write(kv: Client, guard: Compare, *puts: Put) -> bool:
         try:
             return bool(await kv.txn(when=[guard], then=puts))
         except ClientError as error:
-            if not may_pass(error):
+            if not is_transient(error):
                 raise
         await asyncio.sleep(RETRY_SECONDS)
 
@@ -180,7 +180,7 @@ class Fleet:
                     when=[partition.guard()], then=[Get(key), Put(key, f"{token} {self._name}")]
                 )
             except ClientError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
             else:
                 if not result:

@@ -23,7 +23,7 @@ from recipes import (
     Topic,
     Work,
 )
-from recipes.errors import may_pass
+from recipes.errors import is_transient
 from tests.soak.fleet import KEEP_SECONDS
 from tests.soak.record import Record, Run, Task
 from tests.soak.web import CONFIG, Reply
@@ -108,7 +108,7 @@ class Traffic:
             except OutcomeUnknownError as error:
                 unknown = error.id
             except ClientError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
             await asyncio.sleep(PAUSE_SECONDS)
 
@@ -123,7 +123,7 @@ class Traffic:
             try:
                 await store.publish(json.dumps({"edition": edition}))
             except ClientError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
                 await asyncio.sleep(PAUSE_SECONDS)
             else:
@@ -177,7 +177,7 @@ class Traffic:
             try:
                 more = await self._collect()
             except ClientError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
                 more = False
             async with self._collected:
