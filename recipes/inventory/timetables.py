@@ -81,7 +81,7 @@ async def timetables(client: Client) -> list[Timetable]:
 
 
 async def _missed_by_job(client: Client, jobs: list[str]) -> dict[str, int]:
-    missed = {}
+    missed: dict[str, int] = {}
     for start in range(0, len(jobs), _JOBS_PER_READ):
         some = jobs[start : start + _JOBS_PER_READ]
         seen = await client.txn(

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from recipes.sync import Client
 from tests.released.checkout import FIRST, ROOT, THIRD, checkout
 from tests.support.processes import NodeProcess
 
@@ -53,3 +54,12 @@ def test_the_first_release_goes_on_after_this_one_has_freed_the_times_of_a_wrong
         found = [*right, *times(ROOT, node), *times(first, node), *times(checkout(THIRD), node), *times(ROOT, node)]
     assert found == sorted(set(found)), "each time falls to one process"
     assert (found[-1] - found[0]).total_seconds() < 100
+
+
+def test_the_previous_release_goes_on_after_this_one_has_recorded_missed_runs() -> None:
+    with NodeProcess() as node, Client(node.endpoint, timeout=30) as kv:
+        kv.put("fires.last/report", "2020-01-01T00:00:00Z")
+        found = [*times(ROOT, node, count=1), *times(checkout(THIRD), node)]
+        records = [item.text for item in kv.range("fires/report/", prefix=True)]
+    assert found == sorted(set(found))
+    assert [record.endswith("missed") for record in records] == [True] * 10 + [False] * 3
