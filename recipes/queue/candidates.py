@@ -3,6 +3,7 @@
 For each job that is wanted there is a *chain* of candidates, of which the servers take the first that is free. A chain
 begins with the next item of the queue. A consumer without rivals needs no more, and gets the items strictly in order.
 The more items others take between two of its txns, the longer are its chains, and the further apart their links.
+Items also vanish when they are cancelled, so a consumer leaves the strict order only after it has seen a rival's claim.
 
 Nothing here talks to the servers: :mod:`recipes.queue.claims` does.
 """
@@ -42,6 +43,9 @@ LOSSES_BORNE = 0.2
 MISSED_MAX = 0.4
 """So many items, on average, may come and go between two txns before it pays to list the items too."""
 
+RIVAL_TXNS = 16
+"""For how many txns a rival's claim counts as evidence of rivals."""
+
 WEIGHT = 0.25
 """The share of the last txn in these averages."""
 
@@ -65,6 +69,7 @@ class Candidates:
         self._found = 0
         self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
         self._rivalry = 0.0  # items that others take between two txns
+        self._evidence = 0  # txns until the last claim of a rival is forgotten
         self._missed = 0.0  # those of them that were finished before their claims were seen
 
     @property
@@ -111,6 +116,8 @@ class Candidates:
         return self.free[: self.width(wanted) + CHOICES + int(self._rivalry)]
 
     def _links(self, wanted: int) -> int:
+        if not self._evidence:
+            return 1
         most = max(2, LINKS_MAX + 1 - wanted)  # of several chains some win anyway
         return min(most, 1 + math.ceil(self._rivalry / wanted - LOSSES_BORNE))
 
@@ -145,7 +152,8 @@ class Candidates:
         self.free[: len(near)] = left = [place for place in unclaimed if place.id not in gone]
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
-        self.crowded = not won and self._more and self._rivalry >= LINKS_MAX - 1
+        self._evidence = RIVAL_TXNS if claimed else max(0, self._evidence - 1)
+        self.crowded = not won and self._more and self._evidence > 0 and self._rivalry >= LINKS_MAX - 1
         if lost and not self.has_rivals:
             self.doubt()  # it did not ask what else they took
             self._rivalry = max(lost, LINKS_MAX - 1)

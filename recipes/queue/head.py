@@ -23,6 +23,7 @@ from recipes.client.clock import now
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import ClientError
+from recipes.queue.overdue import OverdueIndex
 from recipes.queue.store import ItemPosition, QueueStore, id_in
 
 logger = logging.getLogger(__name__)
@@ -131,6 +132,7 @@ class Head:
     def __init__(self, store: QueueStore) -> None:
         self._store = store
         self._bookmark = Bookmark()
+        self._overdue = OverdueIndex(store)
         self._falls_behind = True
         self._worth_sharing = False
         self._claims_listed = self._claims_new = 0
@@ -179,7 +181,7 @@ class Head:
             if sum(marked.values()) + len(listed | known) != total and bookmark.marks:
                 bookmark, limit = Bookmark(), total + wanted
                 continue
-            outlook = await self._outlook(listings, claimed, result.revision)
+            outlook = await self._outlook(listings, claimed, result.revision, timeout)
             if outlook.more and len(outlook.free) <= wanted // 2:
                 if ends_early and not ranges[-1].more:
                     horizon = ""
@@ -223,13 +225,18 @@ class Head:
             Get(claims, prefix=True, count_only=True),
         ]
 
-    async def _outlook(self, listings: list[_Listing], claimed: set[str], revision: int) -> Outlook:
+    async def _outlook(
+        self, listings: list[_Listing], claimed: set[str], revision: int, timeout: float | None
+    ) -> Outlook:
         """Return the free items of listings, as far as no item that was not listed can stand between them."""
         delayed = self._free(listings[0], claimed)
-        time_ms = await self._store.due_ms(0) if delayed else 0
+        time_ms = await self._store.due_ms(0) if delayed or listings[0].more else 0
         due = [place for place in delayed if place.position <= time_ms]
         later = (delayed[len(due)].position - time_ms) / 1000 if len(due) < len(delayed) else None
-        unfinished = [due] if listings[0].more and later is None else []
+        unfinished = []
+        if listings[0].more and later is None:
+            due = await self._overdue.most_urgent(due, max(listings[0].keys), claimed, time_ms, timeout)
+            unfinished.append(due)
         ready: list[ItemPosition] = []
         for listing in listings[1:]:
             ready += self._free(listing, claimed)
