@@ -33,6 +33,9 @@ UNWIND_SECONDS = 1.0
 ABANDONED = "the handler is not waited for"
 """The message of a cancellation after which work on a thread is left to itself."""
 
+DRAINED = "the drain period has ended"
+"""The message of a cancellation after which work on a thread is waited for, and its outcome still counts."""
+
 called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
 """What has called the application's function that runs now, so that it does not wait for that function when the
 function closes it. Work on a thread inherits it."""

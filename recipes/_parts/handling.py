@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from recipes._base.arguments import duration, whole_number
+from recipes._base.functions import DRAINED
 from recipes.errors import SessionLostError
 
 logger = logging.getLogger(__name__)
@@ -60,7 +61,12 @@ class Stoppable:
 
 
 async def handle(
-    jobs: AsyncIterator[J], handler: Callable[[J], Awaitable[None]], *, concurrency: int, drain: float | timedelta
+    jobs: AsyncIterator[J],
+    handler: Callable[[J], Awaitable[None]],
+    *,
+    concurrency: int,
+    drain: float | timedelta,
+    isolation: Callable[[J], float] = lambda _: 0,
 ) -> None:
     """Run ``handler(job)`` for each job until cancelled, or until there are no more.
 
@@ -70,6 +76,7 @@ async def handle(
         concurrency: How many jobs are handled at a time.
         drain: Seconds that handlers under way are given at the end before they are cancelled; a second cancellation
             cancels them at once.
+        isolation: For a job that has to run alone, returns how many seconds it waits for the others, and they for it.
 
     Raises:
         Exception: what taking the next job raised.
@@ -79,9 +86,17 @@ async def handle(
     running: dict[asyncio.Task[None], J] = {}
     try:
         async for job in jobs:
+            if (alone := isolation(job)) and running:
+                try:
+                    await asyncio.wait(running, timeout=alone)
+                except asyncio.CancelledError:
+                    async with job:  # gives it back
+                        raise
             task = asyncio.create_task(handle_one(job, handler), name="recipes-job")
             running[task] = job
             task.add_done_callback(running.pop)
+            if alone:
+                await asyncio.wait({task}, timeout=alone)
             if len(running) >= concurrency:
                 await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -105,7 +120,10 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
 
 
 async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: float) -> None:
-    """Wait for the tasks of jobs, then cancel those that are left, and wait for their end."""
+    """Wait for the tasks of jobs, then cancel those that are left, and wait for their end.
+
+    A handler on a thread cannot be cancelled: its job is settled by its outcome, however late.
+    """
     if not running:
         return
     logger.info("waiting up to %g s for %d jobs under way", seconds, len(running))
@@ -115,6 +133,6 @@ async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: floa
         late = {task for task in running if not task.done()}
         for task in late:
             logger.warning("%r is cancelled: not finished in time", running[task])
-            task.cancel()
+            task.cancel(DRAINED)
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

@@ -50,6 +50,11 @@ def is_isolating() -> bool:
     return bool(_suspects) and _current() is not None
 
 
+def isolation_seconds(*, is_last: bool) -> float:
+    """Return the limit of each of the two waits for a suspect, given whether this is its last attempt."""
+    return LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
+
+
 def _current() -> Suspect | None:
     return next((suspect for suspect in _suspects.copy() if now() < suspect.exclusive_until), None)
 
@@ -62,7 +67,7 @@ class Suspect:
     """
 
     def __init__(self, *, is_last: bool) -> None:
-        self._seconds = LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
+        self._seconds = isolation_seconds(is_last=is_last)
         self._wait_until = now() + self._seconds
         self.exclusive_until = math.inf
         _suspects[self] = None

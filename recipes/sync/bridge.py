@@ -32,7 +32,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.functions import ABANDONED, ask, called_by, check_plain, perform_blocking
+from recipes._base.functions import ABANDONED, DRAINED, ask, called_by, check_plain, perform_blocking
 from recipes._parts.callers import blocking_caller, caller
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
 from recipes.client.clock import now
@@ -494,6 +494,7 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
 
     Nothing can stop a thread from outside. When the recipes cancel the work, they wait until it ends by itself; it sees
     in what it was given (``lost``, ``revoked``) that it should. Only a handler with a time limit is left behind.
+    Nothing tells a handler that its drain period has ended, so its outcome counts in that case.
     """
     check_plain("function", function, _NOT_ASYNC)
 
@@ -528,6 +529,10 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
             try:
                 await done.wait()
             except asyncio.CancelledError as error:
+                if DRAINED in error.args and (task := asyncio.current_task()) is not None:
+                    task.uncancel()
+                    logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
+                    continue
                 cancelled = error
                 if ABANDONED in error.args:
                     logger.warning("%r is not waited for; its thread stays until the function returns", function)

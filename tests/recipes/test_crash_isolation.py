@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -129,3 +130,18 @@ async def test_a_suspect_that_waits_for_another_job_does_not_deadlock(
     assert await work.result(parent, timeout=SECONDS) == b""
     work.stop()
     await worker
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
+async def test_kvctl_runs_suspects_alone(kv: Client, endpoint: str, namespace: str, tmp_path: Path) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many(["x"] * 3)
+    await crash(queue, 3)
+    log = tmp_path / "log"
+    program = ("sh", "-c", 'echo start >> "$0"; sleep 0.1; echo end >> "$0"', str(log))
+    command = (sys.executable, "-m", "recipes.ctl", "--endpoints", endpoint, "queue", "work", "mail")
+    options = ("--namespace", namespace, "--command-timeout=60s", "--ttl=60", "--jobs=3", "--count=3")
+    worker = await asyncio.create_subprocess_exec(*command, *options, "--", *program)
+    assert await worker.wait() == 0
+    assert log.read_text().split() == ["start", "end"] * 3

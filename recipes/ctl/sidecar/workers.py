@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from recipes._base.arguments import plain_name, whole_number
 from recipes._parts.handling import handle
+from recipes._parts.isolation import isolation_seconds
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
 from recipes.ctl.core.exits import CommandError, bad_args
@@ -172,7 +173,13 @@ class _ProgramWorker:
             finally:
                 ended.release()
 
-        await handle(counted(), handler, concurrency=self._jobs, drain=self._drain)
+        await handle(counted(), handler, concurrency=self._jobs, drain=self._drain, isolation=self._isolation)
+
+    def _isolation(self, taken: Job | Delivery) -> float:
+        """Run an item alone after its worker's death: a program that runs out of memory can kill its container."""
+        if isinstance(taken, Job) and taken._is_suspect:
+            return isolation_seconds(is_last=taken.tries >= self._tries)
+        return 0
 
     async def _run(self, item: _ItemTry) -> None:
         program = self._words[0]
