@@ -16,9 +16,10 @@ from recipes._base.models import Storable, to_value
 from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable
 from recipes.client.client import Client
-from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put
+from recipes.client.keys import to_bytes
+from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put, Txn
 from recipes.client.types import DeleteResult
-from recipes.errors import CompactedError, NotHeldError
+from recipes.errors import ClientError, CompactedError, NotHeldError
 from recipes.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.queue.consumer import Consumer
 from recipes.queue.head import Head
@@ -26,7 +27,7 @@ from recipes.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.queue.producer import Enqueue
 from recipes.queue.search import Search
 from recipes.queue.slots import Slots
-from recipes.queue.store import QueueStore, Tries
+from recipes.queue.store import QueueStore, Tries, is_too_large
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
 
@@ -35,6 +36,9 @@ PRIORITY_MAX = 999
 
 RETRY_DELAY_SECONDS = 5.0
 """How long an item waits after its first failure, unless told otherwise."""
+
+ID_BYTES_MAX = 4096
+"""The longest id: a claim repeats it eight times, and must fit into a request."""
 
 DEAD_ITEMS_MAX = 100
 """Dead letters read at once."""
@@ -168,8 +172,8 @@ class Queue:
             raise ValueError(f"give a list of 1 to {BATCH_ITEMS_MAX} items to put together")
         if self._capacity is not None and len(values) > self._capacity.max_items:
             raise ValueError(f"{len(values)} items never fit into max_items={self._capacity.max_items}: put fewer")
-        if id is not None:
-            plain_name("item", id)
+        if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
+            raise ValueError(f"id={id[:40]!r}...: give at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         return await Enqueue(self._store, self._capacity, id, seconds, result_key).run(
             list(map(to_value, values)), priority, delay
@@ -320,7 +324,16 @@ class Queue:
             NotHeldError: it is no dead letter (any more).
         """
         revision = (await self._client.range(self._store.base, timeout=timeout)).revision
-        await self._bring_out(item, [Put(self._store.ready_key(item.priority, revision, item.id), item.value)], timeout)
+        removal = Delete(self._store.dead_key(item.priority, item.id))
+        move = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
+        record = Put(self._store.tries_key(item.id), Tries().encode())  # keeps the id taken
+        try:
+            await self._if_dead(item, [*move, record], timeout)
+        except ClientError as error:
+            if not is_too_large(error):
+                raise
+            await self._if_dead(item, [record], timeout)
+            await self._if_dead(item, move, timeout)
 
     async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Put dead letters back into the queue, as :meth:`revive` does: those with these ids, or all without any.
@@ -350,16 +363,12 @@ class Queue:
         Raises:
             NotHeldError: it is no dead letter (any more).
         """
-        await self._bring_out(item, [], timeout)
+        keys = self._store.dead_key(item.priority, item.id), self._store.tries_key(item.id)
+        await self._if_dead(item, [Delete(key) for key in keys], timeout)
 
-    async def _bring_out(self, item: QueueItem, then: list[Operation], timeout: float | timedelta | None) -> None:
+    async def _if_dead(self, item: QueueItem, then: Sequence[Operation], timeout: float | timedelta | None) -> None:
         key = self._store.dead_key(item.priority, item.id)
-        result = await self._client.txn(
-            when=[CreateRevision(key) > 0],
-            then=[Delete(key), Delete(self._store.tries_key(item.id)), *then],
-            timeout=timeout,
-        )
-        if not result.succeeded:
+        if not await self._client.txn(when=[CreateRevision(key) > 0], then=then, timeout=timeout):
             raise NotHeldError(f"item {item.id} is no dead letter of queue {self.name!r} (any more)")
 
     async def hand_over(self, other: Queue, *, timeout: float | timedelta | None = None) -> int:
@@ -374,9 +383,16 @@ class Queue:
                 if found.first is None:
                     continue
                 target = other._store.ready_key(place.priority, found.revision, place.id)
+                record = other._store.tries_key(place.id)
+                keep_id = Txn([CreateRevision(record) == 0], [Put(record, Tries().encode())])
                 result = await self._client.txn(
                     when=self._store.is_free(place),
-                    then=[Delete(place.key), Delete(self._store.tries_key(place.id)), Put(target, found.first.value)],
+                    then=[
+                        Delete(place.key),
+                        Delete(self._store.tries_key(place.id)),
+                        Put(target, found.first.value),
+                        keep_id,
+                    ],
                     timeout=timeout,
                 )
                 moved += result.succeeded

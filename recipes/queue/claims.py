@@ -30,7 +30,7 @@ from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
 from recipes.client.keys import to_bytes
 from recipes.client.retry import is_transient
 from recipes.client.safe_writes import fence
-from recipes.client.txn import Delete, Get, Operation, Put, Txn
+from recipes.client.txn import Get, Put, Txn
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import (
     NO_SPACE_TEXT,
@@ -41,8 +41,9 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.queue.candidates import Candidates
-from recipes.queue.head import Head, keys_of
-from recipes.queue.store import ItemPosition, QueueStore, Tries, id_in
+from recipes.queue.head import Head, QueueLike, keys_of
+from recipes.queue.job import Claim, Job, QueueItem
+from recipes.queue.store import ItemPosition, QueueStore, Tries, id_in, is_too_large
 from recipes.session import ATTEMPT_SECONDS_MIN, Attempts, Session
 
 logger = logging.getLogger(__name__)
@@ -81,6 +82,16 @@ class Claimed:
     tries: Tries
     counted: bool
     is_suspect: bool = False
+
+    def job(self, kind: type[Job], queue: QueueLike, session: Session) -> Job:
+        """Return the job with which the item is settled."""
+        place, tries = self.place, self.tries
+        claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
+        job = kind(
+            queue, claim, session, place, QueueItem(place.id, self.value, place.priority, tries.count, tries.error)
+        )
+        job._is_suspect = self.is_suspect
+        return job
 
 
 class Along(Protocol):
@@ -167,7 +178,7 @@ class Claimer:
             if may_have_written(error):
                 if found := await self._recover(session, chains, name, error):
                     return await self._count(session, found)
-            elif error.message == TooManyOperationsError.message and self._jobs_allowed > 1:
+            elif (error.message == TooManyOperationsError.message or is_too_large(error)) and self._jobs_allowed > 1:
                 self._jobs_allowed //= 2
                 logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self._jobs_allowed)
                 return []
@@ -330,28 +341,22 @@ class Claimer:
         return bool(await self._persist(session, partial(self._client.txn, txn.when, txn.then)))
 
     def _counting(self, claimed: Claimed) -> Txn:
-        return self._guarded(claimed, [Put(self._store.tries_key(claimed.place.id), claimed.tries.encode())])
+        store, item_id = self._store, claimed.place.id
+        guard = fence(self._client, store.claim_key(item_id), claimed.token)
+        return Txn([guard], [Put(store.tries_key(item_id), claimed.tries.encode())])
 
     async def _give_up(self, session: Session, claimed: Claimed) -> None:
         """Make a dead letter of an item whose consumers all vanished."""
-        store, place = self._store, claimed.place
         error, died = claimed.tries.error, "its consumers died or lost their sessions"
         if error and claimed.tries.running:
             error = f"{died}; before that: {error}"
-        tries = Tries(claimed.tries.count, error or died)
-
-        async def commit(letter: Sequence[Put], timeout: float) -> None:
-            txn = self._guarded(claimed, [Delete(place.key), Delete(store.claim_key(place.id)), *letter])
-            await self._client.txn(txn.when, txn.then, timeout=timeout)
-
-        letter = store.dead_letter(place, claimed.value, tries)
-        await self._persist(session, lambda timeout: store.kept.write(letter, partial(commit, timeout=timeout)))
-        logger.warning(
-            "queue %r: item %s is given up after %d tries: %s", store.name, place.id, tries.count, tries.error
-        )
-
-    def _guarded(self, claimed: Claimed, then: Sequence[Operation]) -> Txn:
-        return Txn([fence(self._client, self._store.claim_key(claimed.place.id), claimed.token)], then)
+        try:
+            await claimed.job(Job, self, session).reject(error or died)
+        except SessionLostError:
+            session.check()  # otherwise only this claim was deleted, and the others are still held
+        except ClientError:
+            await session.close()
+            raise
 
     async def _persist(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
         """Repeat ``call(timeout=)`` until it is answered. If it is refused, end the session, and so its claims."""

@@ -3,9 +3,9 @@
 Keys and order are those of :mod:`recipes.queue.store`; :mod:`recipes.queue.head` finds free items, and
 :mod:`recipes.queue.claims` claims them.
 
-A consumer that finds nothing waits in line. The first in line watches the queue, and leaves the line with its job; so
-an item wakes one consumer, not all. A consumer whose rivals take all that it tries waits in the same line: however many
-consumers there are, only about as many compete as can win.
+A consumer that finds nothing waits in line (:mod:`recipes.queue.line`), and leaves the line with its job. A consumer
+whose rivals take all that it tries waits in the same line: however many consumers there are, only about as many compete
+as can win.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from recipes.client.safe_writes import shielded
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.queue.claims import Claimed, Claimer
 from recipes.queue.head import FREE_ITEMS, Outlook, QueueLike
-from recipes.queue.job import Claim, Job, QueueItem
+from recipes.queue.job import Job
+from recipes.queue.line import Line
 from recipes.queue.store import Arrivals
 from recipes.session import Session, check_ttl
 
@@ -69,6 +70,7 @@ class Consumer(Openable):
         self._ttl = check_ttl(ttl)
         self._owner = default_owner() if owner is None else owner
         self._session = Session(client, ttl=self._ttl)
+        self._line = Line(queue, self._owner)
         self._opening = asyncio.Lock()
         self._origin: Origin | None = None
         self._closed = False
@@ -146,12 +148,7 @@ class Consumer(Openable):
         return Claimer(self._store, self._queue._head, self._owner)
 
     def _job(self, claimed: Claimed, session: Session) -> Job:
-        place, tries = claimed.place, claimed.tries
-        claim = Claim(self._client, self._store.claim_key(place.id), claimed.token)
-        item = QueueItem(place.id, claimed.value, place.priority, tries.count, tries.error)
-        job = self._kind(self._queue, claim, session, place, item)
-        job._is_suspect = claimed.is_suspect
-        return job
+        return claimed.job(self._kind, self._queue, session)
 
     async def _take(self, session: Session, outlook: Outlook | None = None, *, insist: bool) -> Job | None:
         """Claim the next item; return None if there is none.
@@ -187,15 +184,11 @@ class Consumer(Openable):
 
     # waiting
 
-    def _line(self, session: Session) -> Contender:
-        return Contender(self._client, f"{self._store.base}waiting", session, self._owner)
-
     async def _wait_in_line(self, session: Session) -> Job:
-        line = self._line(session)
+        line = self._line.place(session)
         taken: list[Job] = []
         try:
-            if not await line.enter():
-                await line.wait_until_first()
+            await self._line.wait_until_first(line, session)
             while not taken:
                 if job := await self._take(session, await self._until_free(session, FREE_ITEMS), insist=True):
                     taken.append(job)

@@ -7,17 +7,21 @@ Each change of a job is one txn under the guard of its claim, so that a consumer
                       claimed --reject--> dead
                       claimed --release--> free, and the try does not count
                       claimed --(session lost)--> free; a late ack is refused
+
+An ack that is rejected, for its size say, is a failed attempt. An item that cannot be moved to the delayed items or the
+dead letters is *parked*: it stays in its place, and its claim gets a lease that nobody renews.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import Self, overload
+from typing import Any, Self, TypeVar, overload
 
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
@@ -41,10 +45,12 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.queue.head import QueueLike
-from recipes.queue.store import ItemPosition, Tries
+from recipes.queue.store import ItemPosition, Tries, is_too_large
 from recipes.session import Attempts, Session
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 DELAY_SECONDS_MAX = 10 * 365 * 86_400.0
 """The longest delay; a longer one is a mistake in the unit."""
@@ -55,7 +61,12 @@ RETRY_FACTOR = 4
 RETRY_SECONDS_MAX = 3600.0
 """The longest pause before a next try."""
 
+PARK_SECONDS = 60
+"""How long an item that cannot be dead-lettered is parked before a consumer tries that again."""
+
 _ACKNOWLEDGED = "acknowledged"
+_GIVEN_BACK = "given back"
+_NOT_GIVEN_BACK = "%s could not be given back; it is free when its consumer ends: %s"
 
 
 def retry_seconds(first: float, tries: int) -> float:
@@ -66,6 +77,14 @@ def retry_seconds(first: float, tries: int) -> float:
     """
     factor: int = RETRY_FACTOR ** min(tries - 1, 16)
     return min(first * factor, max(first, RETRY_SECONDS_MAX))
+
+
+def _describe(error: BaseException) -> str:
+    """Return an exception's type and text, even if its ``__str__`` raises."""
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return f"{type(error).__name__}: <str() failed>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +218,8 @@ class Job(Held):
 
         Args:
             then: What else to write in the same txn, such as the result. It is written if and only if this consumer
-                still had the job, so exactly once.
+                still had the job, so exactly once. If it cannot be written, the attempt has failed: the item is retried
+                or dead-lettered, and the error is raised.
 
         Returns:
             The revision at which the item left the queue.
@@ -209,7 +229,26 @@ class Job(Held):
             OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
             NotHeldError: the job was acknowledged or given back already.
         """
-        return await self._settle(_ACKNOWLEDGED, [*self._removal(), *then], kept=self._outcome())
+        then = [*then]
+        self._begin_settling(_ACKNOWLEDGED)
+        return await self._finish(self._acknowledge(then))
+
+    async def _acknowledge(self, then: list[Operation]) -> int:
+        outcome = self._outcome()
+        try:
+            return await self._store.kept.write(outcome, lambda kept: self._end([*self._removal(), *then, *kept]))
+        except (OutcomeUnknownError, SessionLostError):
+            raise
+        except Exception as error:
+            cause = f"the acknowledgement failed: {_describe(error)}"
+            if is_too_large(error):
+                cause += f" ({Txn(then=[*then, *outcome]).message(b'').ByteSize()} bytes)"
+            self._settled = _GIVEN_BACK
+            try:
+                await self._give_back(self._record(cause), self._retry_seconds if self._has_tries_left else None)
+            except (SessionLostError, ClientError) as late:
+                logger.warning(_NOT_GIVEN_BACK, self._what, late)
+            raise
 
     def _removal(self) -> list[Operation]:
         return [Delete(self._place.key), Delete(self._store.tries_key(self.id))]
@@ -226,7 +265,7 @@ class Job(Held):
     async def _ack_alone(self, doubt: OutcomeUnknownError | None) -> None:
         """Acknowledge a job that was handed in; ``doubt`` is the error of a txn that may have done so."""
         self._doubt = doubt
-        await self._write(self._removal(), 0, self._outcome())
+        await self._finish(self._acknowledge([]))
 
     async def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
@@ -240,11 +279,7 @@ class Job(Held):
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
-        if self.tries < self._store.max_tries:
-            record = Tries(self.tries, error).encode()
-            await self._settle("given back", [Put(self._store.tries_key(self.id), record)], delay=delay)
-        else:
-            await self.reject(error)
+        await self._settle(self._record(error), delay if self._has_tries_left else None)
 
     async def reject(self, error: str = "") -> None:
         """Make the item a dead letter at once, since another try would not help.
@@ -255,9 +290,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
-        letter = self._store.dead_letter(self._place, self.value, Tries(self.tries, error))
-        await self._settle("given back", [Delete(self._place.key)], kept=letter)
-        logger.warning("%s is given up after %d tries: %s", self._what, self.tries, error)
+        await self._settle(self._record(error), None)
 
     async def release(self) -> None:
         """Give the item back as if it had never been handed out: the try does not count.
@@ -265,43 +298,82 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost; likewise the others of :meth:`ack`.
         """
-        record = Tries(self.tries - 1, self.item.error, running=self._is_suspect).encode()
-        await self._settle("given back", [Put(self._store.tries_key(self.id), record)])
+        await self._settle(Tries(self.tries - 1, self.item.error, running=self._is_suspect), 0)
 
-    async def _settle(self, how: str, then: Sequence[Operation], *, delay: float = 0, kept: Sequence[Put] = ()) -> int:
+    @property
+    def _has_tries_left(self) -> bool:
+        return self.tries < self._store.max_tries
+
+    @property
+    def _retry_seconds(self) -> float:
+        return retry_seconds(self._store.retry_delay, self.tries)
+
+    def _record(self, error: str) -> Tries:
+        if not isinstance(error, str):
+            raise TypeError(f"error={error!r}: give text")
+        return Tries(self.tries, error)
+
+    def _begin_settling(self, how: str) -> None:
         if self._settled:
             raise NotHeldError(f"{self._what} was {self._settled} already")
         self.check()
         self._settled = how
         self._dismiss()
-        return await self._write(then, delay, kept)
 
-    async def _write(self, then: Sequence[Operation], delay: float, kept: Sequence[Put]) -> int:
+    async def _finish(self, settling: Coroutine[Any, Any, T]) -> T:
         try:
-            end = self._end([Delete(self._contender.key), *then, *self._ending()], delay, kept)
-            return await opening(self._client, shielded(end))
+            return await opening(self._client, shielded(settling))
         finally:
             self.lost.set()
 
-    async def _end(self, then: list[Operation], delay: float, kept: Sequence[Put]) -> int:
-        """End the claim and write the rest; if the servers refuse the rest, end the claim all the same.
+    async def _settle(self, tries: Tries, delay: float | None) -> None:
+        self._begin_settling(_GIVEN_BACK)
+        await self._finish(self._give_back(tries, delay))
 
-        Args:
-            then: What to do, the end of the claim first.
-            delay: Seconds before the item is tried again, if it is.
-            kept: What to write for as long as the queue keeps what is over.
-        """
-        if delay:
-            store, place = self._store, self._place
-            delayed_key = store.delayed_key(await store.due_ms(delay), place.priority, self.id)
-            then += [Delete(place.key), Put(delayed_key, self.value)]
+    async def _give_back(self, tries: Tries, delay: float | None) -> None:
+        """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
+        store, priority = self._store, self._place.priority
+        record = Put(store.tries_key(self.id), tries.encode())
+        if delay == 0:
+            await self._end([record])
+            return
         try:
-            return await self._store.kept.write(kept, lambda lasting: self._commit([*then, *lasting]))
+            if delay is None:
+                await store.kept.write([Put(store.dead_key(priority, self.id), self.value), record], self._move)
+                logger.warning("%s is given up after %d tries: %s", self._what, tries.count, tries.error)
+            else:
+                await self._move(
+                    [Put(store.delayed_key(await store.due_ms(delay), priority, self.id), self.value), record]
+                )
         except OutcomeUnknownError:
             raise
-        except ClientError:
-            await self._commit(then[:1])  # else the item stays claimed as long as the session lives
-            raise
+        except ClientError as error:
+            seconds = PARK_SECONDS if delay is None else math.ceil(delay)
+            logger.warning("%s cannot be moved, and stays claimed for %d s: %s", self._what, seconds, error)
+            await self._park(record, seconds)
+
+    async def _move(self, puts: Sequence[Put]) -> None:
+        """End the claim, and replace the item's key and its record."""
+        item, record = puts
+        move: list[Operation] = [Delete(self._place.key), item]
+        try:
+            await self._end([*move, record])
+        except ClientError as error:
+            if not is_too_large(error):
+                raise
+            # The move alone is a smaller request than the put that stored the item.
+            await self._commit([record])
+            await self._commit(move)
+            await self._end([])
+
+    async def _park(self, record: Put, seconds: int) -> None:
+        try:
+            lease = await self._client.grant_lease(seconds)
+        except ClientError as error:
+            logger.info("%s cannot be parked, and is free immediately: %s", self._what, error)
+            await self._end([record])
+        else:
+            await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
 
     def _ending(self) -> Sequence[Operation]:
         """Return what else a kind of job does when it is acknowledged or given back."""
@@ -315,8 +387,12 @@ class Job(Held):
         """Return whether the outcome is small enough to share a request with those of many other jobs."""
         return True
 
-    async def _commit(self, then: Sequence[Operation]) -> int:
-        """End the claim and do the rest, once, within the life of the session."""
+    async def _end(self, then: Sequence[Operation]) -> int:
+        """End the claim and do the rest, once."""
+        return await self._commit([Delete(self._contender.key), *then, *self._ending()], ends_claim=True)
+
+    async def _commit(self, then: Sequence[Operation], *, ends_claim: bool = False) -> int:
+        """Write under the claim's guard, retrying while the session lives: idempotent writes, or the claim's end."""
         attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now")
         unknown = self._doubt
         while self.session.state is not SessionState.LOST:
@@ -324,13 +400,13 @@ class Job(Held):
                 result = await self._client.txn(when=[self.guard()], then=then, timeout=attempts.timeout)
                 if result.succeeded:
                     return result.revision
-                if unknown is None or not await self._lease_lives():
+                if unknown is None or not ends_claim or not await self._lease_lives():
                     break
                 return result.revision  # nobody but the earlier attempt can have ended the claim
             except ClientError as error:
                 if isinstance(error, OutcomeUnknownError):
                     unknown = error
-                elif may_have_written(error):
+                elif ends_claim and may_have_written(error):
                     if (revision := await self._gone(attempts.timeout)) is not None:
                         return revision
                     unknown = OutcomeUnknownError(error.code, error.message)
@@ -382,9 +458,8 @@ class Job(Held):
             return
         try:
             if isinstance(error, Exception):
-                delay = retry_seconds(self._store.retry_delay, self.tries)
-                await closing(self._client, self.nack(f"{type(error).__name__}: {error}", delay=delay))
+                await closing(self._client, self.nack(_describe(error), delay=self._retry_seconds))
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:
-            logger.warning("%s could not be given back; it is free when its consumer ends: %s", self._what, late)
+            logger.warning(_NOT_GIVEN_BACK, self._what, late)

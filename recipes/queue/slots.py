@@ -223,11 +223,10 @@ class Slots:
 
     async def _wait(self, source: _Source, session: Session, pause: float) -> None:
         consumer = source.consumer
-        line = consumer._line(session)
+        line = consumer._line.place(session)
         try:
             try:
-                if not await line.enter():
-                    await line.wait_until_first()
+                await consumer._line.wait_until_first(line, session)
                 await asyncio.sleep(pause)
                 to_read = source.claimer.candidates.to_read(self._wanted(source))
                 source.news = await consumer._until_free(session, to_read)

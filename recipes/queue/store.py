@@ -9,7 +9,7 @@ Keys, below ``queues/<name>/``:
 - ``claims/<id>``: who is working on the item, leased: when the consumer dies, the item is free again;
 - ``tries/<id>``: how often the item was handed out, what went wrong last, and whether that attempt is unsettled;
 - ``dead/<priority>/<id>``: an item that was tried often enough;
-- ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes._parts.contender`);
+- ``waiting/..``: the consumers that found nothing or too many rivals, in line (:mod:`recipes.queue.line`);
 - ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes.queue.head`);
 - ``admitted/..``: two counters of producers with ``max_items`` (:mod:`recipes.queue.capacity`);
 - ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes.queue.claims`);
@@ -31,12 +31,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvserver.errors import RequestTooLargeError
 from kvserver.proto import kv_pb2
 from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
 from recipes.client.servertime import servers_now
-from recipes.client.txn import Compare, CreateRevision, Put
+from recipes.client.txn import Compare, CreateRevision
 from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
@@ -137,7 +138,7 @@ class Tries:
         try:
             record = json.loads(item.value)
             return cls(int(record["tries"]), str(record["error"]), item.mod_revision, "running" in record)
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("%s is not readable, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
 
@@ -230,11 +231,12 @@ class QueueStore:
         """Return the conditions that an item is still there, and that nobody works on it."""
         return [CreateRevision(place.key) == place.create_revision, CreateRevision(self.claim_key(place.id)) == 0]
 
-    # dead letters
 
-    def dead_letter(self, place: ItemPosition, value: bytes, tries: Tries) -> list[Put]:
-        """Return what to write for an item that is given up."""
-        return [Put(self.dead_key(place.priority, place.id), value), Put(self.tries_key(place.id), tries.encode())]
+def is_too_large(error: BaseException) -> bool:
+    """Return whether the servers, or gRPC in front of them, rejected a request for its size."""
+    return isinstance(error, ClientError) and (
+        error.message == RequestTooLargeError.message or "larger than max" in error.message
+    )
 
 
 class Arrivals(WatchSink):

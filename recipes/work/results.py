@@ -1,7 +1,7 @@
 """What has become of a job of a pool, for those who wait for its result.
 
 A job that has no result yet is found in its queue. One key then tells of its end, whatever that is: the item
-itself, or the record of its tries where that is found more easily.
+itself, or its claim or the record of its tries where those are found more easily.
 """
 
 from __future__ import annotations
@@ -97,6 +97,8 @@ class AwaitedResult:
             )
         if search.unmoved is not None:
             key = search.unmoved.key
+        elif search.claimed:
+            key = store.claim_key(self._id)
         elif tries.mod_revision:
             key = store.tries_key(self._id)
         elif thorough and (place := await search.place()) is not None:
