@@ -82,7 +82,8 @@ class Job(Held):
 
         Args:
             then: What else to write in the same txn, such as the result. It is written if and only if this consumer
-                still had the job, so exactly once.
+                still had the job, so exactly once. If it cannot be written, the attempt has failed: the item is retried
+                or dead-lettered, and the error is raised.
 
         Returns:
             The revision at which the item left the queue.
