@@ -121,6 +121,10 @@ class Lessor:
             raise errors.LeaseNotFoundError
         lease.expiry = None
         self.checkpoints.pop(lease_id, None)
+        if len(self._heap) > 2 * len(self._leases) + LEASE_LIST_SLICE:
+            # The item of a revoked lease would stay for its whole TTL, outside of any budget.
+            self._heap[:] = [(one.queued, one.lease_id) for one in self._leases.values()]
+            heapq.heapify(self._heap)
         return sorted(lease.keys)
 
     def checkpoint(self, lease_id: int, seconds: int) -> None:

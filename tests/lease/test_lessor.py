@@ -172,3 +172,14 @@ def test_against_a_dumb_twin() -> None:
             lessor.revoke(lease)
             del twin[lease]
         assert lessor.leases() == [lease for _, lease in sorted((e, lease) for lease, (e, _) in twin.items())]
+
+
+def test_revoked_leases_leave_nothing_behind_and_the_others_still_expire() -> None:
+    lessor = Lessor()
+    lessor.promote(0.0)
+    lessor.grant(1, 10)
+    for lease_id in range(2, 20_000):
+        lessor.grant(lease_id, 1_000_000)
+        lessor.revoke(lease_id)
+    assert len(lessor._heap) < 5000
+    assert (lessor.expired(9.0, 10), lessor.expired(10.0, 10)) == ([], [1])
