@@ -39,11 +39,10 @@ async def newest_valid(
         active: The version of the active configuration; 0 if it was deleted.
     """
     found: Usable[Model] | None = None
-    for versions in (
-        _history(store, format),
-        _kept_by_others(client, store.key, active),
-        _revisions(client, store.key, active, is_tree=format is None),
-    ):
+    revisions = _revisions(client, store.key, active, is_tree=format is None)
+    for versions in (_history(store, format), _kept_by_others(client, store.key, active), revisions):
+        if versions is revisions and format is None and found is None:
+            break  # a tree that was never known to be valid: its earlier revisions are only half written
         try:
             async with aclosing(versions):
                 async for raw, version in versions:

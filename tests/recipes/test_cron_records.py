@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, Cron, Fire, InUseError, Put
+from recipes import Client, ClientError, Cron, Fire, InUseError, Put, sync
 from recipes import cron as cron_module
 from recipes.cron.begun_runs import BegunRuns
 from recipes.cron.programs import ProgramCron
@@ -20,7 +20,7 @@ from recipes.errors import NO_SPACE_TEXT
 from recipes.inventory.timetables import runs
 from tests.recipes.test_cron import Clock, Machines, clock, machines
 from tests.recipes.test_ctl import Kvctl, kvctl
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, until
 
 __all__ = ["clock", "kvctl", "machines"]
 
@@ -240,3 +240,24 @@ async def test_a_run_does_not_bring_back_a_job_that_was_deleted_by_force(kv: Cli
 
 async def no_keys(kv: Client, prefix: str) -> bool:
     return len(await kv.range(prefix, prefix=True)) == 0
+
+
+# stopping
+
+
+async def test_a_blocking_run_that_outlasts_drain_and_succeeds_is_not_repeated(
+    kv: Client, endpoint: str, namespace: str, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work() -> None:
+        with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as client:
+            cron = sync.Cron(client, "report", NIGHTLY, retry=True, ttl=600)
+
+            def report(fire: Fire) -> None:
+                cron.stop()
+                until(lambda: "not finished in time" in caplog.text)
+
+            cron.run(report, drain=0)
+
+    clock.now = day(1)
+    await asyncio.to_thread(work)
+    assert await states(kv) == [(1, "ended")]
