@@ -25,19 +25,6 @@ METRICS_BYTES_MAX = 8 << 20
 _SAMPLE = re.compile(rf'^{DAYS_LEFT_METRIC}{{flag="([a-z-]+)"}} (-?\d+(?:\.\d+)?)$', re.MULTILINE)
 
 
-def ending_soon(endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float) -> dict[str, float]:
-    """Return the days left of a server's certificates that are worth a warning, by the flags that name them. Blocks.
-
-    What the server does not tell is left out.
-
-    Args:
-        endpoint: The server.
-        tls: Context for HTTP/1.1 if the endpoint speaks TLS; the system's authorities count when None.
-        timeout: Seconds that the server may be silent.
-    """
-    return days_left(*read_metrics(endpoint, tls, timeout))
-
-
 def read_metrics(
     endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, handshake_only: bool = False
 ) -> tuple[bytes | None, str]:
@@ -63,7 +50,7 @@ def read_metrics(
 
 
 def days_left(shown: bytes | None, metrics: str) -> dict[str, float]:
-    """Return what :func:`ending_soon` does, from what :func:`read_metrics` found."""
+    """Return the days left of the certificates that are worth a warning, by flag, from :func:`read_metrics`."""
     found = []
     if shown and (expiry := first_expiry(ssl.DER_cert_to_PEM_cert(shown).encode())):
         found.append(("cert-file", expiry.days_left(time.time())))

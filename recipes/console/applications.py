@@ -11,7 +11,7 @@ from recipes.console.visit import Visit
 from recipes.console.wording import length, many
 from recipes.cron.missed import MISSED
 from recipes.instance import Status
-from recipes.inventory import figures
+from recipes.inventory import figures, growth
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.survey import Survey
@@ -86,6 +86,7 @@ def application_concerns(survey: Survey, below: str, now: float) -> list[Concern
         *_configurations(survey, below),
         *_retention(survey.catalog, below, now),
         *_failures(survey.catalog, below),
+        *_growth(survey.catalog, below, now),
     ]
 
 
@@ -140,11 +141,13 @@ def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
 
 def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
     for queue in _below(catalog, RecipeKind.QUEUE, below):
-        if dead := queue.backlog.items.failed:
+        if (dead := queue.backlog.items.failed) and not queue.backlog.kept.is_unbounded:
             advice = "See why, then put back or drop what failed."
             yield _about(queue, "queue", f"{many(dead, 'item')} failed in {_name(queue)}", advice)
     for topic in _below(catalog, RecipeKind.TOPIC, below):
-        for group, (dead, _) in sorted(topic.backlog.dead.items()):
+        for group, (dead, is_unbounded) in sorted(topic.backlog.dead.items()):
+            if is_unbounded:
+                continue
             words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
             advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
             yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)
@@ -155,3 +158,22 @@ def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
         elif figures.last_run_failed(job):
             advice = "See which process ran it, and read its log. This goes with the next good run."
             yield _about(job, "job", f"The last run of {_name(job)} failed", advice)
+
+
+def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for pool in _below(catalog, RecipeKind.POOL, below):
+        for found in growth.of_results(pool.namespace, pool.name, pool.backlog.kept):
+            yield _about(pool, "pool", *found)
+    for queue in _below(catalog, RecipeKind.QUEUE, below):
+        for found in growth.of_dead_items(queue.namespace, queue.name, queue.backlog.kept):
+            yield _about(queue, "queue", *found)
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group, dead in sorted(topic.backlog.dead.items()):
+            for found in growth.of_dead_messages(topic.namespace, topic.name, group, dead):
+                yield _about(topic, "topic", *found)
+        for group, lag in sorted(topic.backlog.lags.items()):
+            shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, f"{topic.name}@{group}")
+            if shards is None or not shards.parts["claims"]:  # each member is a candidate for its leader
+                seconds = figures.lag_seconds(topic, group, now)
+                for found in growth.of_memberless_group(topic.namespace, topic.name, group, lag, seconds):
+                    yield _about(topic, "topic", *found)

@@ -11,6 +11,7 @@ from kvserver.security.expiry import URGENT_DAYS, in_words
 from recipes.client.maintenance import MemberStatus
 from recipes.console.monitor import Reading, Trouble
 from recipes.console.wording import length, many, size
+from recipes.inventory.space import SpaceReport
 
 Level = Literal["bad", "warn", "info"]
 _LEVELS: tuple[Level, ...] = ("bad", "warn", "info")
@@ -18,6 +19,8 @@ _LEVELS: tuple[Level, ...] = ("bad", "warn", "info")
 
 QUOTA_SHARE = 0.8
 """How full the data may be before it is worth a word."""
+
+_BUDGET_FLAGS = "--quota-backend-bytes or the members' memory"
 
 FREE_SHARE, FREE_BYTES = 0.5, 100_000_000
 """So much of a member's file has to be free before defragmenting is worth it."""
@@ -60,6 +63,7 @@ def concerns(
         *_spares(readings, healing),
         *(Concern("warn", "The cluster waits", f"{reason}.", "/members") for reason in healing.waiting),
         *_alarms(readings, alarms),
+        *_budget(readings, alarms),
         *_data(readings),
         *_pace(readings),
         *_certificates(readings),
@@ -139,11 +143,20 @@ def _alarms(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> Iterator[
     names = {reading.member.id: _name(reading) for reading in readings}
     for alarm in alarms:
         name = names.get(alarm.member_id, f"{alarm.member_id:x}")
-        if alarm.kind == "NOSPACE":
+        if alarm.kind == "NOSPACE" and any(report.is_auto for report in _space_reports(readings)):
+            yield Concern(
+                "bad",
+                "The store is full",
+                "Writes that grow it are rejected; locks, registrations and acknowledgements still work. Delete data, "
+                f"or raise {_BUDGET_FLAGS}: the alarm then clears by itself, unless a client raised it.",
+                "/members",
+            )
+        elif alarm.kind == "NOSPACE":
             yield Concern(
                 "bad",
                 f"{name} is out of space",
-                "All writes are refused. Delete what is not needed, compact, defragment the members, end the alarm.",
+                "All writes are rejected. Delete what is not needed, then compact, defragment each member and disarm "
+                "the alarm (kvctl compaction REVISION, kvctl defrag --cluster, kvctl alarm disarm).",
                 "/members",
             )
         else:
@@ -155,10 +168,30 @@ def _alarms(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> Iterator[
             )
 
 
+def _space_reports(readings: Sequence[Reading]) -> list[SpaceReport]:
+    return [reading.upkeep.space for reading in readings if reading.upkeep.space is not None]
+
+
+def _budget(readings: Sequence[Reading], alarms: Sequence[Trouble]) -> Iterator[Concern]:
+    """Under ``--space-policy=auto`` the members share one budget, and history that makes way is no danger."""
+    reports = [report for report in _space_reports(readings) if report.is_auto]
+    usage = max((report.usage for report in reports), default=0.0)
+    if usage > QUOTA_SHARE and not any(alarm.kind == "NOSPACE" for alarm in alarms):
+        advice = f"Writes that grow the store will be rejected soon. Delete data, or raise {_BUDGET_FLAGS}."
+        yield Concern("warn", f"Data takes {usage:.0%} of the store's space", advice, "/members")
+    if any(report.pressure_compactions for report in reports):
+        yield Concern(
+            "info",
+            "Old history is compacted to make room",
+            f"Undelete and old versions of keys reach back less far. To keep more history, raise {_BUDGET_FLAGS}.",
+        )
+
+
 def _data(readings: Sequence[Reading]) -> Iterator[Concern]:
     for reading, status in _statuses(readings):
-        quota = status.db_size_quota_bytes
-        if quota and status.db_size_bytes > quota * QUOTA_SHARE:
+        report = reading.upkeep.space
+        quota = status.db_size_quota_bytes or (report.quota_bytes if report else 0)
+        if quota and status.db_size_bytes > quota * QUOTA_SHARE and not (report and report.is_auto):
             yield Concern(
                 "warn",
                 f"{_name(reading)} has used {status.db_size_bytes / quota:.0%} of its space",

@@ -1,15 +1,16 @@
-"""What a member tells of its certificates and backups. The protocol has no place for either: its metrics do."""
+"""What a member reports in its metrics of certificates, backups and space: the protocol has no place for them."""
 
 from __future__ import annotations
 
-import re
 import ssl
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from recipes.client.certificates import days_left, read_metrics
 from recipes.client.endpoints import Endpoint
+from recipes.inventory.space import SpaceReport, sample_of, space_report
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,29 +39,30 @@ class Upkeep:
     Attributes:
         certificates: Days left of those that end soon, by the flags that name them.
         backups: None where the member does not tell.
+        space: None where its metrics cannot be read.
     """
 
     certificates: Mapping[str, float] = field(default_factory=dict)
     backups: BackupState | None = None
+    space: SpaceReport | None = None
 
 
 def read_upkeep(
     endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: Upkeep
 ) -> Upkeep:
-    """Return what a member tells, or what is ``known`` if it is silent. Blocks. etcd only shows its certificate."""
-    if not (is_kvserver or endpoint.tls):
+    """Return what a member tells, or what is ``known`` if it is silent. Blocks."""
+    has_news = is_kvserver or known.space is None  # etcd's metrics only give its quota
+    if not (has_news or endpoint.tls):
         return known
-    shown, metrics = read_metrics(endpoint, tls, timeout, handshake_only=not is_kvserver)
+    shown, metrics = read_metrics(endpoint, tls, timeout, handshake_only=not has_news)
     if not (shown or metrics):
         return known
-    return Upkeep(days_left(shown, metrics), _backups(metrics, time.time()) if metrics else known.backups)
+    backups = _backups(metrics, time.time()) if metrics and is_kvserver else known.backups
+    return Upkeep(days_left(shown, metrics), backups, space_report(metrics) or known.space)
 
 
 def _backups(metrics: str, now: float) -> BackupState:
-    def sample(series: str) -> float | None:
-        found = re.search(rf"^{series} ([\d.e+]+)$", metrics, re.MULTILINE)
-        return float(found[1]) if found else None
-
+    sample = partial(sample_of, metrics)
     last = sample("kvserver_backup_last_success_timestamp_seconds")
     return BackupState(
         is_scheduled=last is not None,

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
-from collections.abc import Awaitable, Collection, Mapping
+from collections.abc import Awaitable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from kvserver.errors import Code
+from kvserver.limits import LOCATED_REVISIONS_MAX
+from kvserver.proto.times_pb2 import LocateRequest
 from recipes.client.client import Client
 from recipes.errors import ClientError
 from recipes.groupsubscriber.progress import ShardProgress
@@ -17,6 +20,8 @@ from recipes.inventory.names import names_below
 from recipes.inventory.work_queues import ROOT, QueueCounts, read_counts
 from recipes.queue.store import id_in
 from recipes.subscriber import TopicKeys
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -76,6 +81,23 @@ async def if_permitted(read: Awaitable[T], default: T) -> T:
         if error.code != Code.PERMISSION_DENIED:
             raise
         return default
+
+
+async def written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
+    """Return by when revisions were written, on this machine's clock; nothing where the servers keep no times."""
+    found = {}
+    for start in range(0, len(revisions), LOCATED_REVISIONS_MAX):
+        some = revisions[start : start + LOCATED_REVISIONS_MAX]
+        try:
+            answer = await client.rpc.locate(LocateRequest(revisions=some))
+        except ClientError as error:  # genuine etcd, or a proxy that passes only its calls
+            logger.debug("ages count from now on: %s", error)
+            break
+        ahead = time.time() - answer.present.unix_ms / 1000
+        for revision, bracket in zip(some, answer.of_revisions, strict=True):
+            if bracket.HasField("later"):
+                found[revision] = bracket.later.unix_ms / 1000 + ahead
+    return found
 
 
 async def read_pile(client: Client, prefix: str, size: int | None = None) -> Pile:

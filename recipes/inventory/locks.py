@@ -7,17 +7,33 @@ What tells a lock from an election is only what people call it.
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Iterable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 
+from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto.conventions import EVERY_KEY
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
+from recipes.client.keys import resolve, to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
+from recipes.errors import ClientError
 from recipes.inventory.leases import LeaseLife, lives_of
+from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 
 GETS_MAX = 100
 """Keys read with one txn, below its limit of 128 operations."""
+
+SCAN_KEYS_MAX = 10_000
+"""Keys that are scanned for contenders before the leases are asked instead."""
+
+KEYS_PER_LEASE = 200
+"""Keys that a scan reads in the time of one request about a lease."""
+
+_SHAPE = re.compile(rb"/[0-9a-f]{10,16}(?:-[^/]*)?\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +80,54 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
 
 async def queues(client: Client, prefix: str = "") -> list[Queue]:
     """Return who holds and who waits, for everything below a prefix."""
-    return await _queues(client, [item async for item in client.scan(prefix) if _is_contender(item)])
+    span = resolve(client.namespace, prefix, prefix=True)
+    found, rest = await _scan(client, span, SCAN_KEYS_MAX)
+    if rest is not None:
+        leased = await _by_leases(client, rest)
+        found += (await _scan(client, rest, math.inf))[0] if leased is None else leased
+    return await read_queues(client, (key[len(client.namespace) :] for key in found))
+
+
+async def _scan(client: Client, span: KeyRange, keys_max: float) -> tuple[list[bytes], KeyRange | None]:
+    """Return the keys that may be contenders, and the range that was left unread. Backlogs are skipped."""
+    found: list[bytes] = []
+    scan = KeyScan(client, span)
+    async with aclosing(scan.batches()) as batches:
+        async for batch in batches:
+            if skipped := shared_bulk_prefix(batch):
+                scan.skip(skipped)
+                continue
+            found += (kv.key for kv in batch if _may_contend(kv))
+            keys_max -= len(batch)
+            if keys_max <= 0:
+                return found, (batch[-1].key + b"\0", span[1])
+    return found, None
+
+
+def _may_contend(kv: kv_pb2.KeyValue) -> bool:
+    """Some servers leave the lease out of a keys-only response; then the key's shape has to do."""
+    return (queue_of(kv.key, kv.lease) if kv.lease else _SHAPE.search(kv.key)) is not None
+
+
+async def _by_leases(client: Client, span: KeyRange) -> list[bytes] | None:
+    """Return the contenders' keys in a range by asking each lease; None if that is denied, or slower than a scan."""
+    first, end = span
+
+    async def keys_of(lease: int) -> list[bytes]:
+        response = await client.rpc.lease.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=True))
+        own = (key for key in response.keys if queue_of(key, lease) is not None)
+        return [key for key in own if first <= key and (end == EVERY_KEY or key < end)]
+
+    try:
+        leases = await client.leases()
+        keys = await client.rpc.kv.range(rpc_pb2.RangeRequest(key=first, range_end=end, count_only=True))
+        if len(leases) * KEYS_PER_LEASE > keys.count:
+            return None
+        return [key for lease in leases for key in await keys_of(lease)]
+    except ClientError as error:
+        if error.code != Code.PERMISSION_DENIED:
+            raise
+        return None
 
 
 async def read_queues(client: Client, keys: Iterable[bytes]) -> list[Queue]:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.inventory.names import names_below
 from recipes.partitioner.dealer import Assignment
 
 logger = logging.getLogger(__name__)
@@ -35,11 +34,6 @@ class PartitionGroup:
     leader: str
     assignment: Assignment
     owners: Mapping[int, str]
-
-
-async def partition_groups(client: Client) -> list[PartitionGroup]:
-    """Return all groups."""
-    return [await read_group(client, name) for name in await names_below(client, ROOT)]
 
 
 async def read_group(client: Client, name: str) -> PartitionGroup:

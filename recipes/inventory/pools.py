@@ -33,8 +33,12 @@ class Pool:
 
 async def pools(client: Client) -> list[Pool]:
     """Return all pools."""
-    names = {name for root in ROOTS for name in await names_below(client, root)}
-    return [await read_pool(client, name) for name in sorted(names)]
+    return [await read_pool(client, name) for name in await pool_names(client)]
+
+
+async def pool_names(client: Client) -> list[str]:
+    """Return the names of all pools."""
+    return sorted({name for root in ROOTS for name in await names_below(client, root)})
 
 
 async def read_pool(client: Client, name: str) -> Pool:

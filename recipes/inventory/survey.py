@@ -15,10 +15,8 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from kvserver.errors import Code
-from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
-from kvserver.proto.times_pb2 import LocateRequest
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
 from recipes.client.retry import Retry
@@ -26,7 +24,7 @@ from recipes.client.types import KeyValue
 from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
 from recipes.errors import ClientError, CompactedError
-from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog
+from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.inventory.figures import shards_of
 from recipes.inventory.layout import BULK_PARTS, KeyRole, RecipeKind, role_of
@@ -144,7 +142,7 @@ class Survey(WatchSink):
         """Fill the catalog; return the revision at which each range was listed."""
         listings = [await _list_recipe_keys(self._client, span) for span in self._ranges]
         keys = [kv for found, _ in listings for kv in found]
-        written = await _written_by(self._client, sorted({kv.create_revision for kv in keys}))
+        written = await written_by(self._client, sorted({kv.create_revision for kv in keys}))
         self.catalog.replace(keys, time.time(), written)
         self._revision = max(revision for _, revision in listings)
         self._timeline.saw(self._revision, time.time())
@@ -193,7 +191,7 @@ class Survey(WatchSink):
         spans = {revision: self._timeline.when(revision) for revision in revisions}
         earlier = [revision for revision, span in spans.items() if span is not None and span.after is None]
         observed = {revision: time.time() if span is None else span.before for revision, span in spans.items()}
-        return observed | await _written_by(self._client, earlier)
+        return observed | await written_by(self._client, earlier)
 
     async def _readable_ranges(self) -> list[KeyRange]:
         whole = [(self._prefix or EVERY_KEY, prefix_end(self._prefix))]
@@ -287,23 +285,6 @@ async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2
         answer = await client.rpc.kv.txn(rpc_pb2.TxnRequest(success=reads), read_only=True)
         found.update((records[kv.key], kv) for one in answer.responses for kv in one.response_range.kvs)
     return list(found.values()), scan.revision
-
-
-async def _written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
-    """Return by when revisions were written, on this machine's clock; nothing where the servers keep no times."""
-    found = {}
-    for start in range(0, len(revisions), LOCATED_REVISIONS_MAX):
-        some = revisions[start : start + LOCATED_REVISIONS_MAX]
-        try:
-            answer = await client.rpc.locate(LocateRequest(revisions=some))
-        except ClientError as error:  # genuine etcd, or a proxy that passes only its calls
-            logger.debug("ages count from now on: %s", error)
-            break
-        ahead = time.time() - answer.present.unix_ms / 1000
-        for revision, bracket in zip(some, answer.of_revisions, strict=True):
-            if bracket.HasField("later"):
-                found[revision] = bracket.later.unix_ms / 1000 + ahead
-    return found
 
 
 def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:

@@ -60,6 +60,11 @@ class ShardState:
 
 async def topics(client: Client) -> list[TopicState]:
     """Return all topics."""
+    return [await read_topic(client, TopicKeys(name), groups) for name, groups in await topic_names(client)]
+
+
+async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
+    """Return the names of all topics, each with those of its consumer groups."""
     names: dict[str, set[str]] = {}
     for root in ("topics/", "topics.floor/", "topics.groups/"):
         start = root
@@ -73,7 +78,7 @@ async def topics(client: Client) -> list[TopicState]:
                 start = f"{root}{name}/{group}0"
             else:
                 start = f"{root}{name}0" if slash else item.key + "\0"
-    return [await read_topic(client, TopicKeys(name), groups) for name, groups in sorted(names.items())]
+    return sorted(names.items())
 
 
 async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()) -> TopicState:
@@ -108,6 +113,13 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
     Raises:
         RecipeError: somebody else wrote one of the records.
     """
+    records = await read_progress(client, keys)
+    lags = await read_lags(client, keys, records)
+    return [await _shard(client, keys, shard, progress, lags[shard]) for shard, progress in records.items()]
+
+
+async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardProgress]:
+    """Return the records of all shards of a topic's consumer groups; raises as :func:`shards` does."""
     root = f"topics.groups/{keys.name}/"
     found: dict[str, list[tuple[int, ShardProgress]]] = {}
     async for item in client.scan(root):
@@ -123,8 +135,7 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
         count = await client.get(f"partitions/{keys.name}@{group}/count")
         total = max(len(states), int(count.text) if count is not None else 0)
         records |= {Shard(group, number, total): progress for number, progress in states}
-    lags = await read_lags(client, keys, records)
-    return [await _shard(client, keys, shard, progress, lags[shard]) for shard, progress in records.items()]
+    return records
 
 
 async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardProgress, lag: Lag) -> ShardState:

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.inventory.names import names_below
-from recipes.queue import Queue, QueueStats
+from recipes.queue import DEAD_ITEMS_MAX, Queue, QueueItem, QueueStats
+from recipes.queue.store import Tries, id_in
 
 ROOT = "queues/"
 
@@ -81,3 +82,15 @@ async def claims(client: Client, queue: str) -> list[Claim]:
         Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
         for item in found
     ]
+
+
+async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[QueueItem], str]:
+    """Return a page of dead letters, and the ``after`` of the next page, "" if there is none."""
+    dead = f"{ROOT}{queue}/dead/"
+    page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
+    records = await client.txn(then=[Get(f"{ROOT}{queue}/tries/{id_in(item.key)}") for item in page])
+    letters, last = [], ""
+    for place, item in enumerate(page):
+        last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
+        letters.append(QueueItem(id_in(last), item.value, int(last.partition("/")[0]), tries.count, tries.error))
+    return letters, last if page.more else ""

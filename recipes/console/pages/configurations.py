@@ -11,6 +11,7 @@ from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
 from recipes.console.difference import compare
 from recipes.console.jsontext import lay_out
+from recipes.console.paging import paged
 from recipes.console.visit import Done, Follow, Page, Visit
 from recipes.console.wording import many, readable
 from recipes.inventory.configurations import configurations
@@ -25,7 +26,9 @@ async def show(visit: Visit) -> Page:
     key = visit.query.text("key")
     if not key:
         found, is_complete = await configurations(visit.recipes, counted=visit.monitor.counts_quickly)
-        return Page("configurations.html", "Configurations", {"found": found, "is_complete": is_complete}, every=30.0)
+        rows, pager = paged(visit, found)
+        listed = {"found": rows, "pager": pager, "is_complete": is_complete}
+        return Page("configurations.html", "Configurations", listed, every=30.0)
     store = store_of(visit)
     current, history, staged, refusals = await asyncio.gather(
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()

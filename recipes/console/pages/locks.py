@@ -15,14 +15,13 @@ from recipes.client.txn import CreateRevision, Delete, Get
 from recipes.console.addresses import RequestError
 from recipes.console.ages import ages
 from recipes.console.confirmation import ask
+from recipes.console.paging import paged
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import readable
 from recipes.inventory.catalog import Catalog
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.locks import Contender, Queue, queues, read_queues
+from recipes.inventory.locks import GETS_MAX, Contender, Queue, queues, read_queues
 from recipes.rwlock import holding
-
-ROWS_MAX = 100
 
 LOOK_SECONDS = 2.0
 """How often it is looked for new ones."""
@@ -56,22 +55,20 @@ async def show(visit: Visit) -> Page:
     name = visit.query.text("lock")
     if name:
         (held,) = await _held(visit.recipes, await queues(visit.recipes, f"{name}/")) or [Held(name, "lock", (), ())]
-        asked = await ages(visit, (one.token for one in (*held.holders, *held.waiters)))
-        return Page("lock.html", name, {"held": held, "ages": asked}, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
+        rows, pager = paged(visit, (*held.holders, *held.waiters))
+        values = {"held": held, "rows": rows, "pager": pager, "ages": await ages(visit, (one.token for one in rows))}
+        return Page("lock.html", name, values, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
     survey = await visit.visitor.survey.current()
     survey.check()
     found = _find(survey.catalog, visit.namespace)
     sought = visit.query.text("find")
     names = sorted(base for base in found if sought in base)
-    start = visit.query.number("from")
-    chosen = names[start : start + ROWS_MAX]
+    chosen, pager = paged(visit, names)
     keys = [key for base in chosen for key in found[base]]
     shown = await _held(visit.recipes, await read_queues(visit.recipes, keys))
     details = {
         "shown": shown,
-        "rows": len(chosen),
-        "total": len(names),
-        "start": start,
+        "pager": pager,
         "sought": sought,
         "any": bool(found),
         "is_looking": not survey.tried.is_set(),
@@ -106,8 +103,8 @@ async def _held(client: Client, found: Sequence[Queue]) -> list[Held]:
     """Return what some queues belong to, each with its holders."""
     names = [queue.name.removesuffix(PERMITS) for queue in found if queue.name.endswith(PERMITS)]
     sizes: dict[str, int] = {}
-    for start in range(0, len(names), ROWS_MAX):
-        part = names[start : start + ROWS_MAX]
+    for start in range(0, len(names), GETS_MAX):
+        part = names[start : start + GETS_MAX]
         result = await client.txn(then=[Get(f"{name}/size") for name in part])
         for place, name in enumerate(part):
             size = result.range(place).first

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 from recipes.console import charts
 from recipes.console.applications import NAMESPACES_MAX, application_concerns, summary
-from recipes.console.concerns import concerns, worst_first
-from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX
+from recipes.console.concerns import Concern, concerns, worst_first
+from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX, Reading
 from recipes.console.visit import Page, Visit
+from recipes.errors import ClientError
+from recipes.inventory import space
 
 EVERY_SECONDS = 0.75
 """How soon the page is rendered again. What it shows is in memory."""
@@ -21,9 +24,11 @@ async def show(visit: Visit) -> Page:
     """Show what needs attention, what applications keep, the members, and the last ten minutes."""
     monitor = visit.monitor
     monitor.check()
-    found = concerns(await monitor.with_upkeep(), monitor.alarms, monitor.healing)
+    readings = await monitor.with_upkeep()
+    found = concerns(readings, monitor.alarms, monitor.healing)
     kept, is_looking = {}, False
     if monitor.leader is not None:
+        found += await _uncompacted(visit, readings)
         survey = await visit.visitor.survey.current()
         found = worst_first((*found, *application_concerns(survey, visit.namespace, time.time())))
         kept = {} if survey.problem else summary(survey.catalog, visit.namespace)
@@ -52,3 +57,18 @@ async def show(visit: Visit) -> Page:
         "sizes": charts.line(sizes, seconds),
     }
     return Page("overview.html", "Overview", values, every=EVERY_SECONDS)
+
+
+async def _uncompacted(visit: Visit, readings: Sequence[Reading]) -> list[Concern]:
+    """Return a concern if nothing compacts the history. The leader's settings decide that."""
+    for reading in readings:
+        if (status := reading.status) is None or not status.is_leader:
+            continue
+        used, quota = status.db_size_in_use_bytes, status.db_size_quota_bytes
+        if revision := space.overdue_revision(status.revision, used, quota, reading.upkeep.space):
+            try:
+                await visit.kv.range("health", revision=revision, count_only=True, serializable=True)
+            except ClientError:  # compacted; or this user cannot find out
+                break
+            return [Concern("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members")]
+    return []

@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 from recipes.console.applications import elsewhere
+from recipes.console.paging import paged
 from recipes.console.visit import Page, Visit
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.partitions import ROOT, partition_groups, read_group
+from recipes.inventory.names import names_below
+from recipes.inventory.partitions import ROOT, read_group
 
 
 async def show(visit: Visit) -> Page:
     """Show all groups, or one with its members."""
     name = visit.query.text("group")
     if not name:
-        groups = await partition_groups(visit.recipes)
+        names, pager = paged(visit, await names_below(visit.recipes, ROOT))
+        groups = [await read_group(visit.recipes, name) for name in names]
         others = [] if groups else await elsewhere(visit, RecipeKind.PARTITIONS)
-        return Page("partitions.html", "Partitions", {"groups": groups, "elsewhere": others}, (visit.below(ROOT),))
+        return Page(
+            "partitions.html",
+            "Partitions",
+            {"groups": groups, "pager": pager, "elsewhere": others},
+            (visit.below(ROOT),),
+        )
     group = await read_group(visit.recipes, name)
     rows = []
-    for member in sorted({*group.members, *group.assignment.members, *group.owners.values()}):
+    members, pager = paged(visit, sorted({*group.members, *group.assignment.members, *group.owners.values()}))
+    for member in members:
         has = {number for number, owner in group.owners.items() if owner == member}
         due = group.assignment.of(member)
         rows.append((member, member in group.members, sorted(has & due), sorted(has - due), sorted(due - has)))
-    return Page("partition.html", name, {"group": group, "rows": rows}, (visit.below(f"{ROOT}{name}/"),))
+    return Page(
+        "partition.html", name, {"group": group, "rows": rows, "pager": pager}, (visit.below(f"{ROOT}{name}/"),)
+    )

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from recipes.console.ages import ages
 from recipes.console.applications import elsewhere
+from recipes.console.paging import paged
 from recipes.console.visit import Page, Visit
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.pools import pools, read_pool
+from recipes.inventory.pools import pool_names, read_pool
 from recipes.inventory.work_queues import ROOT, read_counts
 
 
@@ -15,14 +16,18 @@ async def show(visit: Visit) -> Page:
     name, client = visit.query.text("pool"), visit.recipes
     if not name:
         follows = (visit.below("work/"), visit.below("work.results/"))
-        listed = [(pool, await read_counts(client, pool.name)) for pool in await pools(client)]
+        names, pager = paged(visit, await pool_names(client))
+        listed = [(await read_pool(client, name), await read_counts(client, name)) for name in names]
         others = [] if listed else await elsewhere(visit, RecipeKind.POOL)
-        return Page("pools.html", "Work", {"pools": listed, "elsewhere": others}, follows, every=5.0)
+        return Page("pools.html", "Work", {"pools": listed, "pager": pager, "elsewhere": others}, follows, every=5.0)
     pool = await read_pool(client, name)
+    workers, pager = paged(visit, list(pool.workers))
+    by_worker = {worker: [job for job in pool.jobs if job.worker == worker] for worker in workers}
     details = {
+        "pager": pager,
         "pool": pool,
         "counts": await read_counts(client, name),
-        "ages": await ages(visit, (job.fencing_token for job in pool.jobs)),
-        "by_worker": {worker: [job for job in pool.jobs if job.worker == worker] for worker in pool.workers},
+        "ages": await ages(visit, (job.fencing_token for jobs in by_worker.values() for job in jobs)),
+        "by_worker": by_worker,
     }
     return Page("pool.html", name, details, (visit.below(f"work/{name}/"), visit.below(f"{ROOT}{name}/")), every=5.0)

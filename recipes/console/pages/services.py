@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.console.addresses import RequestError
 from recipes.console.applications import elsewhere
+from recipes.console.paging import paged
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import readable
 from recipes.formats import ROOT
@@ -12,9 +13,6 @@ from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.services import ask_for, instances, services
 
-ROWS_MAX = 100
-"""Instances that a page shows; for these it is asked how long they live."""
-
 
 async def show(visit: Visit) -> Page:
     """Show all services, or the instances of one."""
@@ -22,15 +20,16 @@ async def show(visit: Visit) -> Page:
     if not name:
         listed = await services(visit.recipes)
         others = [] if listed else await elsewhere(visit, RecipeKind.SERVICE)
-        return Page("services.html", "Services", {"services": listed, "elsewhere": others}, (visit.below(ROOT),))
+        rows, pager = paged(visit, listed)
+        values = {"services": rows, "pager": pager, "instances": sum(one.instances for one in listed)}
+        return Page("services.html", "Services", {**values, "elsewhere": others}, (visit.below(ROOT),))
     found = await instances(visit.recipes, name)
-    start = visit.query.number("from")
-    shown = found[start : start + ROWS_MAX]
+    shown, pager = paged(visit, found)
     details = {
         "service": name,
         "found": found,
         "shown": shown,
-        "start": start,
+        "pager": pager,
         "lives": await lives_of(visit.recipes, (one.lease_id for one in shown)),
     }
     return Page("service.html", name, details, (visit.below(f"{ROOT}{name}/"),))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from recipes.console.applications import elsewhere
+from recipes.console.paging import paged
 from recipes.console.visit import Page, Visit
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.timetables import runs, timetables
@@ -13,9 +14,9 @@ async def show(visit: Visit) -> Page:
     name = visit.query.text("job")
     follows = tuple(visit.below(root) for root in ("fires/", "fires.open/", "fires.claims/"))
     if not name:
-        listed = await timetables(visit.recipes)
+        listed, pager = paged(visit, await timetables(visit.recipes))
         others = [] if listed else await elsewhere(visit, RecipeKind.TIMETABLE)
-        return Page("timetables.html", "Timetables", {"jobs": listed, "elsewhere": others}, follows)
+        return Page("timetables.html", "Timetables", {"jobs": listed, "pager": pager, "elsewhere": others}, follows)
     found, chosen = await runs(visit.recipes, name), visit.query.text("run")
     shown = next((run.report for run in found if run.report and chosen in ("", run.time)), None)
     return Page("timetable.html", name, {"job": name, "runs": found, "shown": shown}, follows)

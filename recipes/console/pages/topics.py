@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from recipes.console import values
 from recipes.console.applications import elsewhere
+from recipes.console.paging import paged
 from recipes.console.visit import Follow, Page, Visit
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topics
+from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
 from recipes.subscriber import TopicKeys
 
 LATEST = 10
@@ -42,9 +43,16 @@ async def show(visit: Visit) -> Page:
     """Show all topics, or one with its groups and its last messages."""
     name = visit.query.text("topic")
     if not name:
-        listed = await topics(visit.recipes)
+        names, pager = paged(visit, await topic_names(visit.recipes))
+        listed = [await read_topic(visit.recipes, TopicKeys(name), groups) for name, groups in names]
         others = [] if listed else await elsewhere(visit, RecipeKind.TOPIC)
-        return Page("topics.html", "Topics", {"topics": listed, "elsewhere": others}, _follows(visit, ""), every=5.0)
+        return Page(
+            "topics.html",
+            "Topics",
+            {"topics": listed, "pager": pager, "elsewhere": others},
+            _follows(visit, ""),
+            every=5.0,
+        )
     keys = TopicKeys(name)
     topic, states, latest = await asyncio.gather(
         read_topic(visit.recipes, keys),

@@ -8,13 +8,14 @@ from recipes.console import values
 from recipes.console.ages import ages
 from recipes.console.applications import elsewhere
 from recipes.console.confirmation import ask
+from recipes.console.paging import cursor_pager, paged
 from recipes.console.visit import Done, Page, Visit
 from recipes.console.wording import many, readable
 from recipes.errors import NotHeldError
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.names import names_below
-from recipes.inventory.work_queues import ROOT, claims, read_counts
+from recipes.inventory.work_queues import ROOT, claims, dead_letters, read_counts
 from recipes.queue import Queue
 
 
@@ -22,14 +23,22 @@ async def show(visit: Visit) -> Page:
     """Show all queues, or one with what it gave up."""
     name = visit.query.text("queue")
     if not name:
-        listed = [(name, await read_counts(visit.recipes, name)) for name in await names_below(visit.recipes, ROOT)]
+        names, pager = paged(visit, await names_below(visit.recipes, ROOT))
+        listed = [(name, await read_counts(visit.recipes, name)) for name in names]
         others = [] if listed else await elsewhere(visit, RecipeKind.QUEUE)
-        return Page("queues.html", "Queues", {"queues": listed, "elsewhere": others}, (visit.below(ROOT),))
-    queue = Queue(visit.recipes, name)
-    counts, dead, claimed = await asyncio.gather(
-        read_counts(visit.recipes, name), queue.dead_letters(), claims(visit.recipes, name)
+        return Page(
+            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (visit.below(ROOT),)
+        )
+    after = visit.query.text("after")
+    counts, (dead, last), claimed = await asyncio.gather(
+        read_counts(visit.recipes, name), dead_letters(visit.recipes, name, after), claims(visit.recipes, name)
     )
+    if after and not dead:  # the page has become empty
+        after = ""
+        dead, last = await dead_letters(visit.recipes, name)
     details = {
+        "pager": cursor_pager(visit, len(dead), counts.failed, last, is_first=not after),
+        "after": after,
         "queue": name,
         "counts": counts,
         "dead": [(item, values.brief(item.value)) for item in dead],
@@ -44,7 +53,8 @@ async def change(visit: Visit) -> Page | Done:
     """Put failed items back, or drop them."""
     name, form = visit.query.text("queue"), visit.form
     queue = Queue(visit.recipes, name)
-    address = visit.link("/queues", queue=name)
+    after = visit.query.text("after")
+    address = visit.link("/queues", queue=name, after=after, **{"from": visit.query.text("from")})
     if "retry" in form:
         item = form.text("retry")
         count = await queue.retry(*([item] if item else []))
@@ -60,8 +70,8 @@ async def change(visit: Visit) -> Page | Done:
     if question is not None:
         return question
     count = 0
-    while letters := [letter for letter in await queue.dead_letters() if wanted in ("", letter.id)]:
-        for letter in letters:
+    while letters := (await dead_letters(visit.recipes, name, after if wanted else ""))[0]:
+        for letter in [letter for letter in letters if wanted in ("", letter.id)]:
             try:
                 await queue.discard(letter)
                 count += 1

@@ -1,4 +1,4 @@
-"""Lists that are empty because the programs use another namespace say so."""
+"""Notes on lists: what grows without bound, and which other namespaces have what an empty list lacks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from recipes.client.keys import to_text
 from recipes.console.wording import many, readable
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.invocation import Invocation
-from recipes.errors import ClientError
+from recipes.errors import RecipeError
+from recipes.inventory.growth import read_growth
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.scanning import sample_roles
 
@@ -31,7 +32,7 @@ def listed(
 ) -> Sequence[T]:
     """Return what ``read(client)`` finds. If that is nothing, say on standard error which namespaces have something.
 
-    That takes a sample of the store's keys, which scripts that ask for JSON are spared.
+    Warnings about unbounded growth go there too. Scripts that ask for JSON are spared the reads for both.
 
     Args:
         invocation: The command.
@@ -42,15 +43,15 @@ def listed(
 
     async def read_or_search(client: Client) -> Sequence[T]:
         found = await read(client)
-        if not found and invocation.printer().name != "json":
+        if invocation.printer().name != "json":
             try:
                 async with asyncio.timeout(invocation.timeout):
-                    hints = await _hints(client, kind, name)
-            except (ClientError, TimeoutError) as error:  # the list itself is right
-                logger.debug("other namespaces cannot be searched: %r", error)
-            else:
-                for hint in hints:
-                    invocation.complain(readable(hint))
+                    for what, advice in await read_growth(client, kind, name):
+                        invocation.complain(readable(f"Warning: {what}. {advice}"))
+                    for hint in [] if found else await _hints(client, kind, name):
+                        invocation.complain(readable(hint))
+            except (RecipeError, TimeoutError) as error:  # the list itself is right
+                logger.debug("the notes on a list cannot be read: %r", error)
         return found
 
     return connected(invocation, read_or_search)

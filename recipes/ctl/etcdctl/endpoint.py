@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from kvserver.errors import NO_VOTE_YET, Code
@@ -114,27 +114,55 @@ def status(invocation: Invocation) -> None:
         finally:
             one.close()
     invocation.printer().endpoint_status(answers)
-    _warn_of_certificates(invocation, [endpoint for endpoint, _ in answers])
+    pages = {endpoint: _read_metrics(invocation, endpoint) for endpoint, _ in answers}
+    _warn_of_certificates(invocation, pages)
+    if answers:
+        _warn_of_history(invocation, answers[0][1], pages[answers[0][0]][1])
     if failed:
         raise CommandError(EXIT_ERROR, None)
 
 
-def _warn_of_certificates(invocation: Invocation, endpoints: Sequence[str]) -> None:
-    """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
-    from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
-    from recipes.client.certificates import ending_soon
+def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, str]:
+    """Return a server's certificate and its metrics, as far as they can be read."""
+    from recipes.client.certificates import read_metrics
     from recipes.client.endpoints import Endpoint
 
-    flags = invocation.flags
     tls = invocation.client().tls
+    target = Target(endpoint, tls is not None)
+    if not isinstance(target.address, tuple):
+        return None, ""
     if tls is not None:
-        tls.set_alpn_protocols(["http/1.1"])  # the calls are made; a second context would ask for a passphrase again
-    for endpoint in endpoints:
-        target = Target(endpoint, tls is not None)
-        if isinstance(target.address, tuple):
-            ending = ending_soon(Endpoint(*target.address, target.secure), tls, flags.seconds("dial-timeout"))
-            for flag, days in ending.items():
-                invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
+        tls.set_alpn_protocols(["http/1.1"])  # a second context would ask for a passphrase again
+    try:
+        return read_metrics(Endpoint(*target.address, target.secure), tls, invocation.flags.seconds("dial-timeout"))
+    finally:
+        if tls is not None:
+            tls.set_alpn_protocols(["h2"])
+
+
+def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, metrics: str) -> None:
+    """Say on standard error if nothing compacts the cluster's history."""
+    from recipes.inventory import space
+
+    report = space.space_report(metrics)
+    if revision := space.overdue_revision(status.header.revision, status.dbSizeInUse, status.dbSizeQuota, report):
+        request = rpc_pb2.RangeRequest(key=b"health", revision=revision, count_only=True, serializable=True)
+        try:
+            invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
+        except CallError:  # compacted; or this user cannot find out, which is no failure of the status
+            return
+        invocation.complain(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
+
+
+def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
+    """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
+    from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
+    from recipes.client.certificates import days_left
+
+    flags = invocation.flags
+    for endpoint, page in pages.items():
+        for flag, days in days_left(*page).items():
+            invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
     if os.path.isfile(path := flags.text("cert")):
         expiry = first_expiry(read_file(path))
         if expiry is not None and (days := expiry.days_left(time.time())) < WARNING_DAYS:

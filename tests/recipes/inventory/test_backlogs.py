@@ -12,7 +12,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes import Client, Lock, Put, Queue
 from recipes.groupsubscriber.progress import ShardProgress
-from recipes.inventory import backlog, lag, scanning
+from recipes.inventory import backlog, lag, locks, scanning
 from recipes.inventory.backlog import Pile, queue_backlog, read_pile
 from recipes.inventory.lag import Lag, Shard, read_lags
 from recipes.inventory.layout import RecipeKind
@@ -23,7 +23,7 @@ from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_metrics import SECONDS, exporting
 
 PAGE = 20
-MANY = 500
+MANY = 300
 
 
 @pytest.fixture(autouse=True)
@@ -31,6 +31,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scanning, "FIRST_PAGE_KEYS", PAGE)
     monkeypatch.setattr(scanning, "PAGE_KEYS", 2 * PAGE)
     monkeypatch.setattr(lag, "PAGE_KEYS", 2 * PAGE)
+    monkeypatch.setattr("recipes.inventory.survey.RECOUNT_FACTOR", 0)
     monkeypatch.setattr(backlog, "PILE_KEYS_MIN", PAGE)
 
 
@@ -57,7 +58,7 @@ BACKLOGS = (
 async def test_the_survey_keeps_no_key_of_a_backlog(kv: Client, endpoint: str, namespace: str) -> None:
     await fill(kv, (shape.format(number) for shape in BACKLOGS for number in range(MANY)))
     await kv.put("topics.groups/orders/billing/shards/0", ShardProgress(1).encode())
-    async with Lock(kv, "plain/0250", ttl=600), exporting(endpoint, namespace) as exported:
+    async with Lock(kv, "plain/0150", ttl=600), exporting(endpoint, namespace) as exported:
         assert exported.values("queue_items") == [MANY, MANY, 0, MANY]
         await fill(kv, (shape.format(number) for shape in BACKLOGS for number in range(MANY, 2 * MANY)))
         await exported.reach("queue_items", 2 * MANY, 2 * MANY, 0, 2 * MANY)
@@ -156,6 +157,20 @@ async def test_namespaces_are_found_without_reading_every_key(monkeypatch: pytes
             monkeypatch.setattr(kv.rpc.kv, "range", counting)
             assert {role.namespace for role in await sample_roles(kv, RecipeKind.QUEUE)} == {"b/", "c/", "z:"}
             assert 0 < read < MANY
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("keys_per_lease", [0, 10**9], ids=["by leases", "by a scan"])
+async def test_locks_are_found_among_many_keys(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, keys_per_lease: int
+) -> None:
+    monkeypatch.setattr(locks, "SCAN_KEYS_MAX", PAGE)
+    monkeypatch.setattr(locks, "KEYS_PER_LEASE", keys_per_lease)
+    await fill(kv, (shape.format(number) for shape in ("b/{:016x}", BACKLOGS[0]) for number in range(MANY)))
+    assert await locks.queues(kv) == []
+    async with Lock(kv, "a", ttl=600), Lock(kv, "c", ttl=600), Lock(kv, "z", ttl=600):
+        assert [queue.name for queue in await locks.queues(kv)] == ["a", "c", "z"]
+        assert await locks.queues(kv, "b/") == []
 
 
 def test_old_revisions_keep_their_age_within_two_percent() -> None:

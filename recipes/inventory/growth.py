@@ -1,0 +1,112 @@
+"""What grows until an operator acts: results and dead letters without expiry, and abandoned consumer groups."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from recipes.client.client import Client
+from recipes.client.keys import to_text
+from recipes.inventory import backlog
+from recipes.inventory.backlog import Pile, read_pile, written_by
+from recipes.inventory.lag import Lag
+from recipes.inventory.layout import RecipeKind
+from recipes.inventory.names import names_below
+from recipes.inventory.topics import read_progress
+from recipes.subscriber import TopicKeys
+
+ABANDONED_SECONDS = 86_400
+"""A consumer group without members counts as abandoned once it is this far behind, or by a thousand messages."""
+
+
+class Growth(NamedTuple):
+    """Something that grows without bound, and the setting or command that ends it."""
+
+    what: str
+    advice: str
+
+
+def of_results(namespace: str, pool: str, results: Pile) -> Iterator[Growth]:
+    """Yield a finding if a pool keeps many results forever."""
+    if results.is_unbounded:
+        prefix = shlex.quote(f"{namespace}work.results/{pool}/")
+        yield Growth(
+            f"Pool {_named(namespace, pool)} keeps {results.size:,} results forever",
+            f"Give its workers Work(keep=...). To delete the present ones: kvctl del --prefix {prefix}",
+        )
+
+
+def of_dead_items(namespace: str, queue: str, dead: Pile) -> Iterator[Growth]:
+    """Yield a finding if a queue keeps many dead letters forever."""
+    if dead.is_unbounded:
+        yield Growth(
+            f"Queue {_named(namespace, queue)} keeps {dead.size:,} dead letters forever",
+            "Give its workers Queue(keep=...) or --keep. Drop the present ones in the console, or retry them: "
+            + _command(namespace, "queue", "retry", queue),
+        )
+
+
+def of_dead_messages(namespace: str, topic: str, group: str, dead: Pile) -> Iterator[Growth]:
+    """Yield a finding if a consumer group keeps many dead letters forever."""
+    if dead.is_unbounded:
+        yield Growth(
+            f"Group {group} of topic {_named(namespace, topic)} keeps {dead.size:,} dead letters forever",
+            "Give its members consume(keep=...) or --keep. To retry the present ones: "
+            + _command(namespace, "topics", "retry", topic, group),
+        )
+
+
+def of_memberless_group(namespace: str, topic: str, group: str, lag: Lag, seconds: float) -> Iterator[Growth]:
+    """Yield a finding if a consumer group without members is far behind, in messages or in seconds."""
+    if lag.messages >= backlog.PILE_KEYS_MIN or (lag.messages and seconds >= ABANDONED_SECONDS):
+        yield Growth(
+            f"Group {group} of topic {_named(namespace, topic)} has no member, and a lag of {lag.messages:,}",
+            "Start a member. If the group is no longer needed: "
+            + _command(namespace, "topics", "delete", topic, "--group", group),
+        )
+
+
+def _named(namespace: str, name: str) -> str:
+    return f"{name} of {namespace}" if namespace else name
+
+
+def _command(namespace: str, *words: str) -> str:
+    return shlex.join(["kvctl", *words, *(["--namespace", namespace] if namespace else [])])
+
+
+async def read_growth(client: Client, kind: RecipeKind, name: str | None = None) -> list[Growth]:
+    """Return what grows without bound among the queues, pools or topics of a namespace, or in one of them."""
+    roots = {RecipeKind.QUEUE: "queues/", RecipeKind.POOL: "work.results/", RecipeKind.TOPIC: "topics.groups/"}
+    if kind not in roots:
+        return []
+    namespace = to_text(client.namespace)
+    found: list[Growth] = []
+    for one in await names_below(client, roots[kind]) if name is None else [name]:
+        if kind is RecipeKind.TOPIC:
+            found += await _of_topic(client, namespace, one)
+            continue
+        if kind is RecipeKind.POOL:
+            found += of_results(namespace, one, await read_pile(client, f"work.results/{one}/"))
+        found += of_dead_items(namespace, one, await read_pile(client, f"queues/{one}/dead/"))
+    return found
+
+
+async def _of_topic(client: Client, namespace: str, topic: str) -> list[Growth]:
+    shards = await read_progress(client, TopicKeys(topic))
+    memberless = {
+        group
+        for group in {shard.group for shard in shards}
+        if not (await client.range(f"partitions/{topic}@{group}/members/", prefix=True, count_only=True)).count
+    }
+    counted = await backlog.topic_backlog(
+        client, topic, {one: shards[one] for one in shards if one.group in memberless}
+    )
+    written, now = await written_by(client, counted.revisions), time.time()
+    found = [
+        one for group, dead in sorted(counted.dead.items()) for one in of_dead_messages(namespace, topic, group, dead)
+    ]
+    for group, lag in sorted(counted.lags.items()):
+        found += of_memberless_group(namespace, topic, group, lag, now - written.get(lag.oldest, now))
+    return found

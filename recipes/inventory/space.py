@@ -1,0 +1,84 @@
+"""How a server deals with a filling store, and whether its history is ever compacted. Pure.
+
+The protocol does not tell whether auto-compaction is configured. What shows is its effect: old revisions are gone.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+DEFAULT_QUOTA_BYTES = 2 << 30
+"""Assumed where a server does not report its quota."""
+
+HISTORY_REVISIONS_MIN, HISTORY_SHARE_MIN = 100_000, 0.25
+"""Revisions, or share of the quota, from which a missing compaction is worth a warning."""
+
+UNKNOWN_POLICY_SHARE_MIN = 0.8
+"""The same for a server whose metrics are out of reach: it may be a kvserver, which compacts from 70 % on."""
+
+NEVER_COMPACTED = "The cluster's history is not being compacted"
+COMPACTION_ADVICE = (
+    "It grows until the quota stops all writes. Start the members with --auto-compaction-retention=1h (kvserver: or "
+    'with --space-policy=auto and no retention of 0); "kvctl compaction REVISION" compacts once.'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SpaceReport:
+    """What a server's metrics say about space. Genuine etcd only reports its quota.
+
+    Attributes:
+        quota_bytes: Its quota.
+        is_auto: Whether it runs with ``--space-policy=auto``.
+        compacts_under_pressure: Whether it compacts by itself when space is short.
+        pressure_compactions: How often it has done so since its start.
+        usage: The share of its budget that compaction under pressure cannot free; 0 on etcd.
+    """
+
+    quota_bytes: int
+    is_auto: bool = False
+    compacts_under_pressure: bool = False
+    pressure_compactions: int = 0
+    usage: float = 0.0
+
+
+def sample_of(metrics: str, series: str) -> float | None:
+    """Return the value of the first series that matches a regular expression, None without one."""
+    found = re.search(rf"^{series} ([\d.e+-]+)$", metrics, re.MULTILINE)
+    return float(found[1]) if found else None
+
+
+def space_report(metrics: str) -> SpaceReport | None:
+    """Return what metrics say; None if they are not those of a server."""
+    quota = sample_of(metrics, "etcd_server_quota_backend_bytes")
+    if not quota:
+        return None
+    compacts = bool(sample_of(metrics, "kvserver_pressure_compaction_enabled"))
+    return SpaceReport(
+        int(quota),
+        is_auto=bool(sample_of(metrics, 'kvserver_space_policy{policy="auto"}')),
+        compacts_under_pressure=compacts,
+        pressure_compactions=int(sample_of(metrics, "kvserver_pressure_compactions_total") or 0),
+        usage=sample_of(metrics, "kvserver_space_live_ratio" if compacts else "kvserver_space_usage_ratio") or 0.0,
+    )
+
+
+def overdue_revision(revision: int, used_bytes: int, quota_bytes: int, report: SpaceReport | None) -> int:
+    """Return a revision that should have been compacted by now; 0 if there is no reason to check.
+
+    If it is still readable, nine tenths of all revisions ever written are kept. Unlike revision 1, it also exposes a
+    cluster that was compacted once, long ago.
+
+    Args:
+        revision: The newest revision.
+        used_bytes: The size of the data, without free pages.
+        quota_bytes: The quota in the member's status, 0 for etcd 3.5.
+        report: What its metrics say.
+    """
+    if report is None:
+        is_due = used_bytes >= UNKNOWN_POLICY_SHARE_MIN * (quota_bytes or DEFAULT_QUOTA_BYTES)
+    else:
+        is_large = revision >= HISTORY_REVISIONS_MIN or used_bytes >= HISTORY_SHARE_MIN * report.quota_bytes
+        is_due = is_large and not report.compacts_under_pressure
+    return max(1, revision // 10) if is_due else 0

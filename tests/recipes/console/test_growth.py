@@ -1,0 +1,172 @@
+"""The console and kvctl point out what grows without bound, and a store that fills up."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from recipes import Client, ClientError, Topic
+from recipes.console.connection import Connection
+from recipes.console.options import Options
+from recipes.console.server import Console
+from recipes.inventory import backlog, growth, space
+from recipes.inventory.lag import Lag
+from recipes.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
+from tests.recipes.console.people import Person
+from tests.recipes.inventory.test_backlogs import fill
+from tests.recipes.inventory.test_commands import kvctl
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.waiting import eventually
+
+MANY = 20
+QUOTA = 4 << 20
+
+
+@pytest.fixture(autouse=True)
+def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backlog, "PILE_KEYS_MIN", MANY)
+    monkeypatch.setattr(space, "HISTORY_REVISIONS_MIN", MANY)
+    monkeypatch.setattr("recipes.console.monitor.UPKEEP_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.console.monitor.INTERVAL_SECONDS", 0.2)
+
+
+async def overview(ann: Person, text: str, *, has: bool = True, path: str = "/") -> str:
+    async def is_so() -> bool:
+        await ann.get(path)
+        return (text in ann.text) == has
+
+    await eventually(is_so)
+    return ann.text
+
+
+async def warnings(endpoint: str, *arguments: str) -> str:
+    return (await asyncio.to_thread(kvctl, endpoint, *arguments))[1]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("command", "key", "finding"),
+    [
+        ("work", "work.results/thumbs/{}", "keeps 20 results forever"),
+        ("queue", "queues/mail/dead/100/{}", "keeps 20 dead letters forever"),
+        ("topics", "topics.dead/orders/billing/{:08x}-1", "keeps 20 dead letters forever"),
+    ],
+)
+async def test_what_is_kept_forever_is_pointed_out(
+    kv: Client, ann: Person, endpoint: str, namespace: str, command: str, key: str, finding: str
+) -> None:
+    await kv.put("topics.groups/orders/billing/shards/0", '{"offset": 1, "tries": {}}')
+    await fill(kv, map(key.format, range(MANY - 1)))
+    assert await warnings(endpoint, command, "--namespace", namespace) == ""
+    await kv.put(key.format(MANY), "x")
+    said = await warnings(endpoint, command, "--namespace", namespace)
+    assert finding in said
+    assert "keep=" in said
+    assert "keep=" in await overview(ann, finding, path=f"/?in={namespace}")
+
+
+@pytest.mark.asyncio
+async def test_an_abandoned_group_is_pointed_out_with_a_command_that_works(
+    kv: Client, ann: Person, endpoint: str, namespace: str
+) -> None:
+    topic, path = Topic(kv, "orders"), f"/?in={namespace}"
+    async with topic.consume("billing", shards=1, ttl=600) as member:
+        for number in range(MANY):
+            await topic.publish(f"order {number}")
+        await member.next(timeout=60)
+        assert await warnings(endpoint, "topics", "--namespace", namespace) == ""
+        assert "has no member" not in await overview(ann, "1 topic", path=path)
+    await overview(ann, "has no member, and a lag of 20", path=path)
+    command = (await warnings(endpoint, "topics", "--namespace", namespace)).partition("needed: kvctl ")[2]
+    await warnings(endpoint, *shlex.split(command))
+    await overview(ann, "has no member", has=False, path=path)
+
+
+def test_a_small_lag_counts_once_it_is_a_day_old() -> None:
+    cases = [(Lag(1, 7), 3600), (Lag(1, 7), 90_000), (Lag(), 90_000)]
+    assert [len(list(growth.of_memberless_group("", "t", "g", *case))) for case in cases] == [0, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("revision", "used", "report", "expected"),
+    [
+        (10, 24, SpaceReport(100), 0),
+        (10, 25, SpaceReport(100), 1),
+        (5000, 1, SpaceReport(100), 500),
+        (5000, 95, SpaceReport(100, is_auto=True, compacts_under_pressure=True), 0),
+        (5000, 75, None, 0),  # behind a proxy, a default kvserver looks like this
+        (5000, 80, None, 500),
+    ],
+)
+def test_when_history_is_checked(revision: int, used: int, report: SpaceReport | None, expected: int) -> None:
+    assert overdue_revision(revision, used, 100, report) == expected
+
+
+@asynccontextmanager
+async def looking_at(server: ServerProcess) -> AsyncIterator[tuple[Client, Person]]:
+    with server:
+        async with (
+            Client(server.endpoint, timeout=60) as kv,
+            Console(Connection((server.endpoint,), timeout=60), Options(port=0)) as console,
+        ):
+            yield kv, Person(console.url)
+
+
+def server_of(kind: str) -> ServerProcess:
+    quota = f"--quota-backend-bytes={QUOTA}"
+    return GenuineEtcd(release=newest(), args=[quota]) if kind == "genuine" else NodeProcess(args=[quota, kind])
+
+
+async def fill_up(kv: Client) -> None:
+    """Leave less room than an alarm needs to clear by itself."""
+
+    async def write(size: int) -> None:
+        for number in range(100):
+            await kv.put(f"large/{size}/{number}", b"x" * size)
+
+    for size in (QUOTA // 30, QUOTA // 300):
+        with pytest.raises(ClientError, match="database space exceeded"):
+            await write(size)
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", ["genuine", "--space-policy=etcd"])
+async def test_a_cluster_that_never_compacts_and_then_is_full(kind: str) -> None:
+    server = server_of(kind)
+    async with looking_at(server) as (kv, ann):
+        assert await warnings(server.endpoint, "endpoint", "status") == ""
+        for _ in range(2 * MANY):
+            await kv.put("key", "value")
+        assert "--auto-compaction-retention" in await warnings(server.endpoint, "endpoint", "status")
+        await overview(ann, NEVER_COMPACTED)
+        await kv.compact(MANY)
+        assert await warnings(server.endpoint, "endpoint", "status") == ""
+        await overview(ann, NEVER_COMPACTED, has=False)
+        await fill_up(kv)
+        assert "kvctl alarm disarm" in await overview(ann, "is out of space")
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_a_default_kvserver_reports_pressure_and_an_alarm_that_clears() -> None:
+    server = server_of("--space-policy=auto")
+    async with looking_at(server) as (kv, ann):
+        for _ in range(2 * MANY):
+            await kv.put("key", b"x" * (QUOTA // 100))
+        assert await warnings(server.endpoint, "endpoint", "status") == ""
+        assert "history" not in await overview(ann, f"Revision {2 * MANY + 1}.")
+        for _ in range(3 * MANY):
+            await kv.put("key", b"x" * (QUOTA // 100))
+        assert "Undelete" in await overview(ann, "Old history is compacted to make room")
+        await fill_up(kv)
+        text = await overview(ann, "The store is full")
+        assert "clears by itself" in text
+        assert "defragment" not in text
+        await kv.delete("large/", prefix=True)
+        await overview(ann, "The store is full", has=False)
