@@ -274,7 +274,7 @@ async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> 
         await (await deliveries.next(timeout=SECONDS)).done()
         assert "orders 3 " in await look("/topics")
         page = await look("/topics", topic="orders")
-        assert "billing 2 0 0 1 of 1" in page
+        assert "billing 2 0 0 0 1 of 1" in page
         assert "order 2" in page
     work = Work(kv, "thumbnails")
     await work.submit("cat.png")
