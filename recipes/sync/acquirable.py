@@ -5,16 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, cast, overload
 
 from recipes import acquirable as source
-from recipes.sync.bridge import BlockingProxy, H, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, H, enter, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from types import TracebackType
     from typing import Any, Literal
-
-    from recipes._parts.body import OnLost
-    from recipes.sync.client import Client
-    from recipes.sync.session import Session
 
 
 class Acquirable(BlockingProxy, Generic[H]):
@@ -26,30 +22,6 @@ class Acquirable(BlockingProxy, Generic[H]):
     """
 
     _inner: source.Acquirable[Any]
-
-    def __init__(
-        self,
-        client: Client,
-        what: str,
-        *,
-        ttl: int | timedelta,
-        session: Session | None,
-        on_lost: OnLost,
-        owner: str | bytes | None,
-        timeout: float | timedelta | None,
-        reentrant: bool = False,
-    ) -> None:
-        self._inner = call(
-            source.Acquirable,
-            inner_client(client),
-            what,
-            ttl=ttl,
-            session=None if session is None else session._inner,
-            on_lost=on_lost,
-            owner=owner,
-            timeout=timeout,
-            reentrant=reentrant,
-        )
 
     @property
     def held(self) -> H | None:

@@ -372,7 +372,7 @@ class ClassWriter:
     def constructor(self, member: Member) -> str:
         """Return the constructor, if users have what it takes: a client first of all."""
         assert isinstance(member.node, Function)
-        if not is_offered(self.name):
+        if not is_offered(self.name) or self.name[1] == "Acquirable":  # abstract; exported for annotations
             return ""
         if self.name[1] != "Client" and ast.unparse(member.node.args.args[1].annotation or member.node) != "Client":
             return ""
