@@ -124,5 +124,5 @@ async def sample_roles(client: Client, kind: RecipeKind) -> set[KeyRole]:
 
 def _folder_of(batch: Sequence[kv_pb2.KeyValue]) -> bytes:
     """Return the deepest folder that has all keys of a batch; without one, whatever they begin with."""
-    shared = commonprefix([batch[0].key, batch[-1].key])  # noqa: RUF071  # keys are not paths
+    shared = commonprefix([batch[0].key, batch[-1].key]) or b""  # noqa: RUF071  # keys are not paths
     return shared[: shared.rfind(b"/") + 1] or shared.rstrip(b"0123456789") or shared
