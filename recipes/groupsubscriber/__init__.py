@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
@@ -31,6 +32,7 @@ from recipes._base.functions import Handler
 from recipes._base.lifecycle import Condition, Openable
 from recipes._parts.deletion import delete_unless_in_use
 from recipes._parts.handling import Stoppable, handle
+from recipes._parts.isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
@@ -48,7 +50,15 @@ RETRY_SECONDS_MIN = 1.0
 """Pause before a failed message is handed out again; four times as long after each further failure."""
 
 DRAIN_SECONDS = 30.0
-"""How long the messages in hand may take when another member is to have their shard."""
+"""How long the messages in hand may take when another member is to have their shard, unless ``run`` says it."""
+
+
+def _text(show: Callable[[object], str], reason: object) -> str:
+    """Return why a message failed. A broken ``__repr__`` or ``__str__`` must not keep it from being settled."""
+    try:
+        return show(reason)
+    except Exception as error:
+        return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
 
 
 class Delivery:
@@ -93,14 +103,14 @@ class Delivery:
         """
         if not self._settled:
             self._settled = True
-            self._shard.failed(self.message, reason)
+            self._shard.failed(self.message, _text(str, reason))
             await self._shard.stored()
 
     async def reject(self, reason: str = "") -> None:
         """Put the message aside at once, since another try would not help. Raises what :meth:`failed` does."""
         if not self._settled:
             self._settled = True
-            self._shard.failed(self.message, reason, final=True)
+            self._shard.failed(self.message, _text(str, reason), final=True)
             await self._shard.stored()
 
     async def release(self) -> None:
@@ -122,7 +132,7 @@ class Delivery:
             self._shard.done(self.message)
         elif isinstance(error, Exception):
             try:
-                await self.failed(repr(error))
+                await self.failed(_text(repr, error))
             except RecipeError as refused:
                 logger.info("%s", refused)  # the body's error says more
         else:  # cancelled: it neither succeeded nor failed
@@ -179,6 +189,13 @@ class GroupSubscriber(Openable):
         if retry_delay is not None:
             self._retry_delay = duration("retry_delay", retry_delay, zero=True)
         self._runs = Stoppable()
+        self._drains: list[float] = []
+        """The drain period of each ``run`` in progress."""
+        self._joining = asyncio.Lock()
+        self._opened_by_run = False
+        self._turn = asyncio.Lock()
+        self._taking = False
+        self._poll: asyncio.TimerHandle | None = None
         self._ready: deque[Shard] = deque()
         self._working: set[Shard] = set()
         self._condition = Condition()
@@ -212,7 +229,10 @@ class GroupSubscriber(Openable):
                 raise StopAsyncIteration
             if self._origin is not None:
                 self._origin.check(f"the subscription of group {self.group!r}")
-            if (delivery := self._take()) is not None:
+            self._taking = True  # before looking for suspects: see recipes._parts.isolation
+            delivery = self._take_suspect() if self._is_worker and is_isolating() else self._take()
+            self._taking = False
+            if delivery is not None:
                 return delivery
             if self._task is None:
                 raise RuntimeError("the subscription is not open: enter it as a context manager first")
@@ -220,6 +240,25 @@ class GroupSubscriber(Openable):
                 self._task.result()
                 raise StopAsyncIteration
             await self._condition.wait()
+
+    @property
+    def _is_worker(self) -> bool:
+        """Whether this member takes part in running suspects alone. An application's own loop may hold a message while
+        it waits for something else, so it does only for its own suspects."""
+        return bool(self._drains) or self._turn.locked()
+
+    def _is_busy(self) -> bool:
+        return self._is_worker and (self._taking or any(shard.is_busy for shard in self._working.copy()))
+
+    def _take_suspect(self) -> Delivery | None:
+        """Return this member's suspect if it is its turn; otherwise look again soon."""
+        for shard in self._working:
+            if shard.is_isolating and (message := shard.take()) is not None:
+                return Delivery(shard, message, shard.tries(message))
+        if self._poll is not None:
+            self._poll.cancel()
+        self._poll = asyncio.get_running_loop().call_later(POLL_SECONDS, self._condition.notify_all)
+        return None
 
     def _take(self) -> Delivery | None:
         """Return a message of the next shard that has one, so that no shard waits for another."""
@@ -234,8 +273,9 @@ class GroupSubscriber(Openable):
 
     def _offered(self, shard: Shard) -> None:
         """Note that a shard may have messages."""
-        shard.offered = True
-        self._ready.append(shard)
+        if not shard.offered:
+            shard.offered = True
+            self._ready.append(shard)
         self._condition.notify_all()
 
     def _missed(self, gap: Resync) -> None:
@@ -267,18 +307,20 @@ class GroupSubscriber(Openable):
         A message whose handler raises is logged with its traceback and tried again later; the others go on, except
         those with the same key, which wait. Servers that are away are waited for, from the start on. At its end it
         takes no more messages, and waits for the handlers under way. It joins the group and leaves it, unless the
-        subscription is open already.
+        subscription is open already, and may be called again.
 
         Args:
             handler: Handles one message, which is done when it returns.
             concurrency: How many messages are handled at a time.
             retry_delay: As for ``Topic.consume``, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
+            drain: Seconds that handlers are given to end by themselves when it is stopped, or when their shard moves
+                to another member. Then they are cancelled; a blocking one is waited for, and its outcome counts.
             timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
                 no limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
+            RuntimeError: the subscription was closed.
 
         ::
 
@@ -292,17 +334,32 @@ class GroupSubscriber(Openable):
 
         work = Handler(handler, timeout)
 
-        async def open_and_handle() -> None:
-            if opened_here:
-                await self._open_when_possible()
-            await handle(self, lambda delivery: work(delivery.message), concurrency=concurrency, drain=drain)
+        seconds = duration("drain", drain, zero=True)
+        if self._closed and not self._opened_by_run:
+            raise RuntimeError(f"{self!r} was closed: open it again, or make a new one with Topic.consume")
 
-        opened_here = self._task is None
+        def handle_message(delivery: Delivery) -> Awaitable[None]:
+            task, handlers = asyncio.current_task(), delivery._shard.handlers
+            assert task is not None, "a handler runs in a task"
+            handlers.add(task)
+            task.add_done_callback(handlers.discard)
+            return work(delivery.message)
+
+        async def open_and_handle() -> None:
+            async with self._joining:
+                if self._task is None or self._closed:
+                    self._opened_by_run = True
+                    await self._open_when_possible()
+            await handle(self, handle_message, concurrency=concurrency, drain=seconds)
+
+        self._drains.append(seconds)
         try:
             await self._runs.run(open_and_handle())
         finally:
-            if opened_here:
-                await self.close()
+            self._drains.remove(seconds)
+            if self._opened_by_run and not self._drains:
+                async with self._joining:
+                    await self._leave()
 
     def stop(self) -> None:
         """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
@@ -315,7 +372,7 @@ class GroupSubscriber(Openable):
         retry = Retry(logger, f"group {self.group!r} of topic {self._keys.name!r}", level=logging.WARNING)
         while True:
             try:
-                await self.open()
+                await self._open()
                 return
             except ClientError as error:
                 self._partitioner = self._new_partitioner()  # each is opened once
@@ -376,12 +433,19 @@ class GroupSubscriber(Openable):
             SizeConflictError: the other members divide the topic into another number of shards.
             ClientError: the servers could not be asked.
         """
+        self._opened_by_run = False
+        await self._open()
+        return self
+
+    async def _open(self) -> None:
+        if self._closed:
+            self._closed, self._task, self._working = False, None, set()
+            self._partitioner = self._new_partitioner()
         self._origin = Origin()
         await opening(self._client, self._join(), lambda _: self._partitioner.close())
         self._replay = True  # if the store begins anew, all that is in it came after this
         self._task = asyncio.get_running_loop().create_task(self._run(), name=f"recipes-consume {self._base}")
         self._task.add_done_callback(self._ended)
-        return self
 
     async def _join(self) -> None:
         await self._find_begin()
@@ -401,11 +465,12 @@ class GroupSubscriber(Openable):
         return 0 if first is None or first.text == "oldest" else first.create_revision
 
     def _hand_over_seconds(self) -> float:
-        return DRAIN_SECONDS
+        return max(self._drains, default=DRAIN_SECONDS)
 
     async def _run(self) -> None:
         try:
-            await self._partitioner.run(self._work, drain=self._hand_over_seconds())
+            with worker_loop(self._is_busy):
+                await self._partitioner.run(self._work, drain=sys.maxsize)  # each shard limits its own hand-over
         except Exception as error:
             if not self._closed:
                 raise
@@ -427,6 +492,8 @@ class GroupSubscriber(Openable):
             tries=self._tries,
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
+            drain=self._hand_over_seconds,
+            turn=self._turn,
             on_ready=self._offered,
             on_gap=self._missed,
         )
@@ -443,20 +510,25 @@ class GroupSubscriber(Openable):
         May be called again. While the servers are away this goes on in the background, after the client's timeout or
         soon after a cancellation; messages that were handled last may come again then.
         """
+        self._opened_by_run = False
+        await self._leave()
+
+    async def _leave(self) -> None:
         self._closed = True
         if self._origin is not None and self._origin.is_parent:
             return  # all there is belongs to the parent
         self._ready.clear()
         self._condition.notify_all()
-        await closing(self._client, self._close())
+        await closing(self._client, self._close(self._working, self._task, self._partitioner))
 
-    async def _close(self) -> None:
-        await asyncio.gather(*(shard.close() for shard in self._working if shard.is_working))
-        task = self._task
+    @staticmethod
+    async def _close(shards: set[Shard], task: asyncio.Task[None] | None, partitioner: Partitioner) -> None:
+        """Leave; this may go on in the background while the subscription is opened again."""
+        await asyncio.gather(*(shard.close() for shard in shards if shard.is_working))
         if task is not None:
             task.cancel()
             await asyncio.wait({task})
-        await self._partitioner.close()
+        await partitioner.close()
 
     def __repr__(self) -> str:
         return f"GroupSubscriber({self._keys.name!r}, {self.group!r})"

@@ -20,9 +20,11 @@ from recipes._base.arguments import whole_number
 from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.keys import to_bytes, to_text
-from recipes.client.txn import Delete, ModRevision, Put
-from recipes.client.types import KeyValue
+from recipes.client.txn import Compare, Delete, ModRevision, Put
+from recipes.client.types import KeyValue, TxnResult
+from recipes.errors import ClientError
 from recipes.groupsubscriber.progress import Aside
+from recipes.queue.store import is_too_large
 from recipes.subscriber import Message, Span, TopicKeys
 
 LETTER_BYTES_MAX = 1200 * 1024
@@ -30,6 +32,9 @@ LETTER_BYTES_MAX = 1200 * 1024
 
 REASON_CHARACTERS_MAX = 10_000
 """Characters of an error that are kept with a message."""
+
+SHORT_REASON_CHARACTERS = 500
+"""The same if the servers reject the letter for its size."""
 
 T = TypeVar("T")
 
@@ -47,6 +52,10 @@ class DeadLetter:
     message: Message
     tries: int
     error: str
+
+
+def _record(aside: Aside, error: str, **value: str | bool) -> str:
+    return json.dumps({"offset": aside.message.offset, "tries": aside.tries, "error": error, **value})
 
 
 class DeadLetters:
@@ -69,19 +78,30 @@ class DeadLetters:
 
     def letter(self, aside: Aside) -> list[Put]:
         """Return what to write for a message that is put aside."""
-        message = aside.message
+        message, error = aside.message, aside.reason[:REASON_CHARACTERS_MAX]
         key = f"{self._letters}{message.id}"
-        record = {
-            "offset": message.offset,
-            "tries": aside.tries,
-            "error": aside.reason[:REASON_CHARACTERS_MAX],
-            "value": to_text(message.value),
-        }
-        letter = json.dumps(record)
+        letter = _record(aside, error, value=to_text(message.value))
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
             return [Put(key, letter)]
-        letter = json.dumps(record | {"value": "", "value_apart": True})
+        letter = _record(aside, error, value="", value_apart=True)
         return [Put(key, letter), Put(f"{self._values}{message.id}", message.value)]
+
+    async def write_singly(self, aside: Aside, guard: Compare) -> None:
+        """Write a letter in the smallest possible requests, for servers with a lower size limit than the default."""
+        message, error = aside.message, aside.reason[:SHORT_REASON_CHARACTERS]
+
+        def commit(puts: Sequence[Put]) -> Awaitable[TxnResult]:
+            return self._client.txn(when=[guard], then=puts)
+
+        try:
+            await self.write([Put(f"{self._values}{message.id}", message.value)], commit)
+        except ClientError as rejected:
+            if not is_too_large(rejected):
+                raise
+            error = f"{error} (the value is too large for a dead letter, and is left out)"
+        await self.write(
+            [Put(f"{self._letters}{message.id}", _record(aside, error, value="", value_apart=True))], commit
+        )
 
     async def write(self, letters: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
         """Have ``commit(letters)`` write letters that go when their time has passed; return its result."""
@@ -140,7 +160,7 @@ class DeadLetters:
 
     def revived(self, item: KeyValue) -> Message:
         """Return the message of a key."""
-        message_id, _, offset = item.key.removeprefix(self._revived).partition("/")
+        message_id, _, offset = item.key.removeprefix(self._revived).rpartition("/")
         return Message(self._keys.name, message_id, int(offset), item.value)
 
     def ending(self, message: Message) -> Delete:

@@ -22,8 +22,8 @@ Order: messages with the same key begin with the same 8 hexadecimal digits and a
 order. Nothing else waits for a slow message, or for one that is to be tried again.
 
 A member that died may have been killed by a message. What it may have had in hand is under suspicion: those messages
-are handed out alone, and the record names each one before. So after the next death it is known which message it was;
-it is counted as a failed try.
+are handed out alone in the process, and the record names each one before. So after the next death it is known which
+message it was; it is counted as a failed try.
 
 What must not live here: the loop, the clock, the store.
 """
@@ -187,6 +187,8 @@ class Backlog:
         self._ahead = AHEAD_MIN
         self._suspects: set[str] = set()
         self._alone = ""
+        self._isolated: Message | None = None
+        """The suspect that is named, until it is handed out."""
         self._alone_stored = ""
         self._written = ("", 0, AHEAD_MIN)
         self._unseen = set(self._tries)
@@ -251,20 +253,33 @@ class Backlog:
 
     def take(self) -> Message | None:
         """Return the next message to handle, None when there is none or the shard has to wait."""
-        while not self._free:
-            if not self._read or not self._may_go_on():
-                return None
+        while not self._free and self._read and self._may_go_on():
             self._admit(self._read.popleft())
-        message = self._free[0]
-        suspect = message.id in self._suspects
-        if self._alone in self.in_hand or (suspect and self.in_hand):
-            return None
-        self._alone = message.id if suspect else ""
         if self._alone != self._alone_stored:
             return None
-        self._free.popleft()
-        self.in_hand[message.id] = message
+        message, self._isolated = self._isolated, None
+        if not self._alone and self._free and self._free[0].id not in self._suspects:
+            message = self._free.popleft()
+        if message is not None:
+            self.in_hand[message.id] = message
         return message
+
+    @property
+    def suspect(self) -> Message | None:
+        """The next message, if it waits for :meth:`isolate`."""
+        waits = self._free and self._free[0].id in self._suspects and not (self.in_hand or self._alone)
+        return self._free[0] if waits else None
+
+    def isolate(self) -> None:
+        """Name the :attr:`suspect` in the next record, and hand it out then; call it when nothing else runs."""
+        if self.suspect is not None:
+            self._isolated = self._free.popleft()
+            self._alone = self._isolated.id
+
+    @property
+    def is_isolating(self) -> bool:
+        """Whether a death would be blamed on a message of this shard."""
+        return bool(self._alone or self._alone_stored)
 
     @property
     def must_be_stored(self) -> bool:
@@ -320,9 +335,9 @@ class Backlog:
             return False
         if self._guessing:
             self._guessing = False
-            tries = self._tries.get(message.id, 0)
-            if tries + 1 < self._tries_max:  # the oldest in hand, as a rule; the last try needs more than a guess
-                self._tries[message.id] = tries + 1
+            # The oldest in hand, as a rule. A guess is made once, and never costs a message its last try.
+            if message.id not in self._tries and self._tries_max > 1:
+                self._tries[message.id] = 1
         return True
 
     def _may_be_handed_out(self, message: Message) -> bool:
@@ -412,10 +427,11 @@ class Backlog:
             ahead = min(2 * ahead, AHEAD_MAX)
         elif used < ahead // 8:
             ahead = max(ahead // 2, AHEAD_MIN)
-        self._written = (self._alone, self._admitted, ahead)
+        alone = self._alone if owner else ""  # a member that lets go did not die of it
+        self._written = (alone, self._admitted, ahead)
         left = tuple(self._left)
         offset = left[0] - 1 if left else self._through
-        return ShardProgress(offset, left, self._through, dict(self._tries), owner, self._alone, ahead if owner else 0)
+        return ShardProgress(offset, left, self._through, dict(self._tries), owner, alone, ahead if owner else 0)
 
     def stored(self) -> None:
         """Note that the record that :meth:`progress` returned last is written."""

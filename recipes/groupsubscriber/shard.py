@@ -15,8 +15,10 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
+from recipes._base.functions import DRAINED
 from recipes._base.lifecycle import Condition
 from recipes._base.models import to_value
+from recipes._parts.isolation import POLL_SECONDS, Suspect
 from recipes.client.client import Client
 from recipes.client.in_time import closing
 from recipes.client.retry import Retry, is_outage, is_transient
@@ -27,9 +29,10 @@ from recipes.client.unfinished import CUT_OFF
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.groupsubscriber.deadletters import LETTER_BYTES_MAX, DeadLetters
 from recipes.groupsubscriber.losses import count_handled_late, fold_expired
-from recipes.groupsubscriber.progress import Backlog, ShardProgress
+from recipes.groupsubscriber.progress import Aside, Backlog, ShardProgress
 from recipes.partitioner import Partition
 from recipes.queue.job import retry_seconds
+from recipes.queue.store import is_too_large
 from recipes.subscriber import Message, Resync, Subscriber, TopicKeys
 
 logger = logging.getLogger(__name__)
@@ -60,6 +63,8 @@ class ShardSettings:
         tries: So many failures, and a message is put aside.
         begin: Returns the offset at which the group began, for a shard that nobody has had yet.
         retry_delay: Returns the seconds before a second try.
+        drain: Returns the seconds that messages in hand may take once their shard is revoked.
+        turn: Held by the shard whose suspect is next to run alone.
         on_ready: Told when the shard may have messages to hand out.
         on_gap: Told when messages were trimmed before they were handled.
     """
@@ -72,6 +77,8 @@ class ShardSettings:
     tries: int
     begin: Callable[[], Awaitable[int]]
     retry_delay: Callable[[], float]
+    drain: Callable[[], float]
+    turn: asyncio.Lock
     on_ready: Callable[[Shard], None]
     on_gap: Callable[[Resync], None]
 
@@ -83,12 +90,14 @@ class Shard:
         partition: The claim.
         is_working: Whether the shard was taken over, and hands out messages.
         offered: Whether the member knows that there may be messages; the member's own mark.
+        handlers: The tasks in which ``run`` handles messages of this shard; the member keeps it current.
     """
 
     def __init__(self, settings: ShardSettings, partition: Partition) -> None:
         self.partition = partition
         self.offered = False
         self.is_working = False
+        self.handlers: set[asyncio.Task[object]] = set()
         self._settings = settings
         self._client = settings.client
         self._key = settings.keys.shard(settings.group, partition.number)
@@ -97,12 +106,15 @@ class Shard:
         self._stored_at = 0
         self._offset = 0
         self._letters: list[Put] = []
+        self._asides: list[Aside] = []
         self._ended: list[Message] = []
         self._ended_at = 0
         self._waiters: list[asyncio.Future[None]] = []
         self._changed = asyncio.Event()
         self._urgent = asyncio.Event()
         self._room = asyncio.Event()
+        self._suspected = asyncio.Event()
+        self._written = Condition()
         self._settled = Condition()
         self._loaded = False
         self._over = False
@@ -120,7 +132,19 @@ class Shard:
             self._store_now()
         if not self._backlog.is_full:
             self._room.set()
+        if message is None and self._backlog.suspect is not None:
+            self._suspected.set()
         return message
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether messages are in hand."""
+        return bool(self._backlog.in_hand)
+
+    @property
+    def is_isolating(self) -> bool:
+        """Whether it is this shard's suspect that runs alone."""
+        return self._backlog.is_isolating
 
     def tries(self, message: Message) -> int:
         """Return how often a message failed."""
@@ -173,7 +197,7 @@ class Shard:
         self._offer()
 
     def _offer(self) -> None:
-        if self.is_working and not self.offered:
+        if self.is_working and (not self.offered or self.is_isolating):
             self._settings.on_ready(self)
 
     async def stored(self) -> None:
@@ -209,7 +233,7 @@ class Shard:
             writer = loop.create_task(self._write())
             reviver = loop.create_task(self._read_revived())
             revoked = loop.create_task(self.partition.revoked.wait())
-            self._tasks = [reader, writer, reviver, revoked]
+            self._tasks = [reader, writer, reviver, revoked, loop.create_task(self._isolate())]
             self.is_working = True
             await asyncio.wait([reader, writer, revoked], return_when=asyncio.FIRST_COMPLETED)
             if not revoked.done() and not self._over:
@@ -218,10 +242,46 @@ class Shard:
                         task.result()
             self.is_working = False
             writer.add_done_callback(lambda _: self._settled.notify_all())
-            while self._backlog.in_hand and not writer.done():
-                await self._settled.wait()
+            await self._drain(writer)
         finally:
             await closing(self._client, self.close())
+
+    async def _drain(self, writer: asyncio.Task[None]) -> None:
+        """Wait for the messages in hand. Handlers that outlast the drain period end before the shard moves."""
+        seconds = self._settings.drain()
+        try:
+            async with asyncio.timeout(seconds):
+                while self._backlog.in_hand and not writer.done():
+                    await self._settled.wait()
+        except TimeoutError:
+            logger.warning("%r: messages were not finished %g s after it was revoked", self.partition, seconds)
+            for task in self.handlers:
+                task.cancel(DRAINED)
+            if self.handlers:
+                await asyncio.wait(self.handlers)
+
+    async def _isolate(self) -> None:
+        """Let each suspect run while no other job of this process does."""
+        backlog = self._backlog
+        while True:
+            await self._suspected.wait()
+            async with self._settings.turn:
+                self._suspected.clear()
+                if (message := backlog.suspect) is None:
+                    continue
+                suspect = Suspect(is_last=backlog.tries(message) + 1 >= self._settings.tries)
+                try:
+                    while not suspect.try_start():  # noqa: ASYNC110 - worker loops may be on other threads
+                        await asyncio.sleep(POLL_SECONDS)
+                    backlog.isolate()
+                    self._store_now()
+                    while backlog.is_isolating:
+                        await self._written.wait()
+                finally:
+                    suspect.close()
+            if backlog.suspect is not None:
+                self._suspected.set()
+            self._settings.on_ready(self)
 
     async def close(self) -> None:
         """Store what was handled, and that this member does not have the shard any more. May be called again."""
@@ -385,8 +445,10 @@ class Shard:
             self._ended_at = self._stored_at
             self._settled.notify_all()
         self._letters.clear()
+        self._asides.clear()
         self._ended.clear()
         self._backlog.stored()
+        self._written.notify_all()
         if self._backlog.must_be_stored:
             self._store_now()
         for waiter in waiters:
@@ -417,7 +479,12 @@ class Shard:
             try:
                 result = await letters.write(self._letters, commit)
             except ClientError as error:
-                await retry.after(error)
+                if self._letters and is_too_large(error):
+                    for aside in self._asides:
+                        await letters.write_singly(aside, self.partition.guard())
+                    self._letters.clear()
+                else:
+                    await retry.after(error)
                 continue
             floor = keys.gone(result.range(0).first, ())
             if result.succeeded:
@@ -434,7 +501,7 @@ class Shard:
 
     def _add_ends(self) -> None:
         """Choose what is written along with the record: the ends of revived messages, and new dead letters."""
-        if self._letters or self._ended:
+        if self._asides or self._ended:
             return  # those of an attempt that failed go first
         backlog = self._backlog
         size = 0
@@ -448,7 +515,7 @@ class Shard:
             if self._letters and size > LETTER_BYTES_MAX:
                 return
             self._letters += letter
-            backlog.aside.popleft()
+            self._asides.append(backlog.aside.popleft())
             backlog.was_put_aside(message)
             if backlog.ended and backlog.ended[-1] is message:  # its second end
                 self._ended.append(backlog.ended.pop())

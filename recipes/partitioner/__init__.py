@@ -4,8 +4,8 @@ Keys, below ``partitions/<name>/``:
 
 - ``members/<member>``: who is there, leased;
 - ``leader/..``: the members' election (:mod:`recipes.election`); the leader deals;
-- ``assignment``: who is to have what, with its generation (:mod:`recipes.partitioner.dealer`), written only while
-  leading;
+- ``assignment``: who is to have what, with its generation (:mod:`recipes.partitioner.dealer`), written by the
+  leader, or by another member if the leader does not react;
 - ``claims/<number>/..``: who has it: the queue of a lock (:mod:`recipes._parts.contender`), leased;
 - ``count``: how many partitions there are; all members have to agree.
 
@@ -179,6 +179,8 @@ class Partitioner(Openable):
         self._task: asyncio.Task[None] | None = None
         self._closing = False
         self._stopped = False
+        self._has_run = False
+        """Whether a ``run`` has returned since the last ``stop``, which is then used up."""
         self._origin: Origin | None = None
 
     # reading
@@ -242,16 +244,24 @@ class Partitioner(Openable):
 
         Raises:
             Exception: what ``work`` raised; the other tasks are cancelled then.
+            RuntimeError: it is called again after the partitioner was closed.
         """
         drain = duration("drain", drain, zero=True)
-        await work_on_all(self, check_function("work", work), drain=drain)
+        check_function("work", work)
+        if self._has_run:
+            if self._closing:
+                raise RuntimeError("a partitioner is opened once: make a new one")
+            self._has_run = self._stopped = False
+            self._reconcile()
+        await work_on_all(self, work, drain=drain)
+        self._has_run = True
 
     def stop(self) -> None:
         """End :meth:`run`: it has the work under way finish, as if all partitions were revoked, and returns.
 
-        May be called by a signal's handler. Close the partitioner then, so that others take over.
+        May be called by a signal's handler. Close the partitioner then, so that others take over, or run it again.
         """
-        self._stopped = True
+        self._stopped, self._has_run = True, False
         self._condition.notify_all()
 
     # what the assignment says
@@ -376,6 +386,7 @@ class Partitioner(Openable):
         loop = asyncio.get_running_loop()
         tasks = [
             loop.create_task(self._dealer.lead(session, self.member)),
+            loop.create_task(self._dealer.stand_in(self.member)),
             loop.create_task(session.lost.wait()),
             loop.create_task(self._removed()),
         ]

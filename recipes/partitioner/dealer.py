@@ -4,6 +4,10 @@ Every member stands for leader. The leader sees who is there, and deals anew whe
 is an :class:`Assignment`, JSON that people can read: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. It writes
 under the leadership's guard, so a leader that was paused and replaced cannot undo what its successor wrote.
 
+A leader whose loop is blocked keeps its lease, and a dead one keeps it for a while. So the other members check the
+assignment a little later, and correct it themselves if necessary. They write only if no member has joined since they
+read the list; one that left meanwhile causes another check.
+
 What must not live here: how members join, leave and hand over (:mod:`recipes.partitioner`, which also lists the keys).
 """
 
@@ -12,19 +16,23 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from types import MappingProxyType
 
 from recipes._parts.mirror import Mirror
 from recipes.client.client import Client
 from recipes.client.retry import Retry
-from recipes.client.txn import ModRevision, Put
+from recipes.client.txn import Compare, ModRevision, Put
 from recipes.election import Election, Leadership
 from recipes.errors import ClientError, SessionLostError
 from recipes.session import Session
 
 logger = logging.getLogger(__name__)
+
+STAND_IN_SECONDS = 2.0
+"""How long the other members leave a change of membership to the leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,14 +144,31 @@ class Dealer:
         while True:
             leadership = await election.campaign(member)
             try:
-                await self._deal_on_changes(leadership)
+                await self._on_changes(self._settle, partial(self._deal_as_leader, leadership))
             except SessionLostError:  # only the leadership, if the session still lives: somebody deleted its key
                 session.check()
             finally:
                 await leadership.resign()
 
-    async def _deal_on_changes(self, leadership: Leadership) -> None:
-        """Deal at the beginning, and whenever somebody comes or goes."""
+    async def stand_in(self, member: str) -> None:
+        """Deal whenever the leader has not done so in time."""
+        await self._on_changes(self._settle + STAND_IN_SECONDS, partial(self._deal_as_stand_in, member))
+
+    async def _deal_as_leader(self, leadership: Leadership, members: list[str]) -> None:
+        while not await self._deal(members, leadership.guard()):
+            leadership.check()
+
+    async def _deal_as_stand_in(self, member: str, _: list[str]) -> None:
+        prefix = f"{self._base}members/"
+        while True:
+            found = await self._client.range(prefix, prefix=True, keys_only=True)
+            members = [item.key.removeprefix(prefix) for item in found]
+            none_joined = ModRevision(prefix, prefix=True) < found.revision + 1
+            if member not in members or await self._deal(members, none_joined):
+                return
+
+    async def _on_changes(self, delay: float, act: Callable[[list[str]], Awaitable[None]]) -> None:
+        """Call ``act(members)`` some time after the beginning, and after a member comes or goes."""
         changed = asyncio.Event()
         prefix = f"{self._base}members/".encode()
         cut = len(self._client.namespace) + len(prefix)
@@ -157,9 +182,9 @@ class Dealer:
                     if not members.revision:
                         await members.start()
                     await changed.wait()
-                    await asyncio.sleep(self._settle)
+                    await asyncio.sleep(delay)
                     changed.clear()
-                    await self._deal(leadership, [key[cut:].decode() for key in members.state])
+                    await act([key[cut:].decode() for key in members.state])
                     retry.reset()
                 except ClientError as error:
                     changed.set()
@@ -167,25 +192,22 @@ class Dealer:
         finally:
             await members.close()
 
-    async def _deal(self, leadership: Leadership, members: list[str]) -> None:
-        """Write an assignment for the members, if another one is needed."""
+    async def _deal(self, members: list[str], guard: Compare) -> bool:
+        """Write an assignment for the members, if another one is needed; return False if a condition failed."""
         key = f"{self._base}assignment"
-        while True:
-            item = await self._client.get(key)
-            before = Assignment()
-            if item is not None:
-                try:
-                    before = Assignment.decode(item.value)
-                except ValueError as error:
-                    logger.error("group %r: %s; dealing from scratch", self._name, error)
-            after = deal(before, members, self._partitions)
-            if after is before:
-                return
-            # The condition on the revision keeps an attempt whose answer was lost from arriving after a newer one.
-            seen = 0 if item is None else item.mod_revision
-            if await self._client.txn(
-                when=[leadership.guard(), ModRevision(key) == seen], then=[Put(key, after.encode())]
-            ):
-                logger.info("group %r: generation %d for %d members", self._name, after.generation, len(members))
-                return
-            leadership.check()
+        item = await self._client.get(key)
+        before = Assignment()
+        if item is not None:
+            try:
+                before = Assignment.decode(item.value)
+            except ValueError as error:
+                logger.error("group %r: %s; dealing from scratch", self._name, error)
+        after = deal(before, members, self._partitions)
+        if after is before:
+            return True
+        # The condition on the revision keeps an attempt whose answer was lost from arriving after a newer one.
+        seen = 0 if item is None else item.mod_revision
+        result = await self._client.txn(when=[guard, ModRevision(key) == seen], then=[Put(key, after.encode())])
+        if result:
+            logger.info("group %r: generation %d for %d members", self._name, after.generation, len(members))
+        return result.succeeded

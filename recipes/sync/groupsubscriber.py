@@ -144,18 +144,20 @@ class GroupSubscriber(Openable):
         A message whose handler raises is logged with its traceback and tried again later; the others go on, except
         those with the same key, which wait. Servers that are away are waited for, from the start on. At its end it
         takes no more messages, and waits for the handlers under way. It joins the group and leaves it, unless the
-        subscription is open already.
+        subscription is open already, and may be called again.
 
         Args:
             handler: Handles one message, which is done when it returns.
             concurrency: How many messages are handled at a time.
             retry_delay: As for ``Topic.consume``, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
+            drain: Seconds that handlers are given to end by themselves when it is stopped, or when their shard moves
+                to another member. Then they are cancelled; a blocking one is waited for, and its outcome counts.
             timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
                 no limit when None.
 
         Raises:
             ClientError: the servers refused for good, for lack of permission say.
+            RuntimeError: the subscription was closed.
 
         ::
 

@@ -162,13 +162,14 @@ class Partitioner(Openable):
 
         Raises:
             Exception: what ``work`` raised; the other threads are cancelled then.
+            RuntimeError: it is called again after the partitioner was closed.
         """
         run(self._inner.run(working(work), drain=drain))
 
     def stop(self) -> None:
         """End :meth:`run`: it has the work under way finish, as if all partitions were revoked, and returns.
 
-        May be called by a signal's handler. Close the partitioner then, so that others take over.
+        May be called by a signal's handler. Close the partitioner then, so that others take over, or run it again.
         """
         call(self._inner.stop)
 

@@ -80,7 +80,7 @@ class Topic(BlockingProxy):
     ) -> int:
         """Publish one message; return its offset.
 
-        A publication whose answer was lost is recognised, so it happens once.
+        A publish whose response was lost is recognised, even if the message was trimmed since, so it happens once.
 
         Args:
             value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
@@ -91,7 +91,8 @@ class Topic(BlockingProxy):
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely
+                for as long as the topic would keep the message.
         """
         return run(self._inner.publish(to_value(value), key=key, id=id, timeout=timeout))
 

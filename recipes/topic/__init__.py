@@ -24,18 +24,21 @@ import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from hashlib import blake2b
 
-from recipes._base.arguments import duration, plain_name, whole_number
+from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.models import Storable, to_value
 from recipes._parts.deletion import delete_unless_in_use
 from recipes.client.client import Client
+from recipes.client.clock import now
 from recipes.client.safe_writes import commit_once
 from recipes.client.txn import Delete, Operation, Put
 from recipes.errors import LeaseNotFoundError
 from recipes.groupsubscriber import GroupSubscriber
 from recipes.subscriber import Message, Subscriber, TopicKeys
 from recipes.topic.policy import RetentionPolicy
+from recipes.topic.recognition import note_revision, published_at, recent_revision
 from recipes.topic.retention import Retention
 
 MESSAGES_KEPT = 100_000
@@ -107,7 +110,7 @@ class Topic:
     ) -> int:
         """Publish one message; return its offset.
 
-        A publication whose answer was lost is recognised, so it happens once.
+        A publish whose response was lost is recognised, even if the message was trimmed since, so it happens once.
 
         Args:
             value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
@@ -118,7 +121,8 @@ class Topic:
             timeout: Seconds to try; the client's default when None.
 
         Raises:
-            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely
+                for as long as the topic would keep the message.
         """
         return await self.publish_many([value], key=key, id=id, timeout=timeout)
 
@@ -156,14 +160,19 @@ class Topic:
             lease_id = await self._retention.bucket(timeout)
             puts: list[Operation] = [Put(self._keys.bucket(lease_id), "")] if lease_id else []
             puts += [Put(name, value, lease=lease_id or None) for name, value in zip(names, stored, strict=True)]
+            since = await recent_revision(self._client, names[0], timeout)
+            seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+            verify = partial(published_at, self._client, self._keys, names[0], since, now() + seconds)
             try:
-                offset = await commit_once(self._client, names[0], puts, timeout=timeout, id=id)
+                offset = await commit_once(self._client, names[0], puts, timeout=seconds, id=id, verify=verify)
             except LeaseNotFoundError:
                 if not lease_id:
                     raise
                 self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
                 continue
             assert offset is not None, "a publication has no conditions"
+            if offset > since:  # else it is that of an earlier call with this id
+                note_revision(self._client, offset)
             await self._retention.published(len(values), size)
             return offset
 

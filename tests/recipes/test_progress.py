@@ -55,7 +55,8 @@ class Group:
     def take(self) -> Message | None:
         """Return the next message, storing what it waits for."""
         found = self.backlog.take()
-        while found is None and self.backlog.must_be_stored:
+        while found is None and (self.backlog.must_be_stored or self.backlog.suspect is not None):
+            self.backlog.isolate()
             self.store()
             found = self.backlog.take()
         return found
@@ -273,6 +274,8 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
             assert found.id not in stored, "handed out again after it was stored as handled"
             assert all(found.id[:8] != other.id[:8] for other in in_hand), "two of one key at a time"
             in_hand.append(found)
+        elif group.backlog.suspect is not None:
+            group.backlog.isolate()
         elif group.backlog.must_be_stored:
             store()
         elif not in_hand and not failing:
