@@ -325,7 +325,7 @@ class Queue:
         """
         revision = (await self._client.range(self._store.base, timeout=timeout)).revision
         removal = Delete(self._store.dead_key(item.priority, item.id))
-        move = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
+        move: list[Operation] = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
         record = Put(self._store.tries_key(item.id), Tries().encode())  # keeps the id taken
         try:
             await self._if_dead(item, [*move, record], timeout)
