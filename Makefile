@@ -59,7 +59,7 @@ SERVER ?= kvserver
 test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults: make test-chaos DURATION=300 SEED=7 SERVER=etcd
 	$(BIN)/python -m tests.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
 
-BUDGET_MIB ?= 32
+BUDGET_MIB ?= 16
 
 test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
 	$(BIN)/python -m tests.storage_soak --budget-mib $(BUDGET_MIB)

@@ -21,7 +21,7 @@ from tests.storage_soak.record import MIB
 def main() -> int:
     """Run."""
     parser = argparse.ArgumentParser(prog="python -m tests.storage_soak", description=__doc__)
-    parser.add_argument("--budget-mib", type=int, default=32, help="the members' quota (default: 32)")
+    parser.add_argument("--budget-mib", type=int, default=16, help="the members' quota (default: 16)")
     parser.add_argument("--times", type=int, default=50, help="how many budgets are written (default: 50)")
     parser.add_argument("--seed", type=int, default=1, help="of the values (default: 1)")
     options = parser.parse_args()
