@@ -33,6 +33,10 @@ OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
 test: test-old-etcd ## run the test suite
 	$(PYTEST)
 
+# TESTS_ETCD saves the build of the newest etcd. A test that the summary names as slow needs the mark `slow`.
+test-quick: $(VENV)/.dev ## the inner loop: tests that start no processes, without simulations; under two minutes
+	TESTS_ETCD=3.5.1 $(PYTEST) -n 3 -p tests.support.quick -m 'not processes and not slow' -rfE --durations=5 --durations-min=5
+
 test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test
 	TESTS_ETCD=3.5.1 $(PYTEST) -k etcd $(OLD_ETCD_TESTS)
 
@@ -124,4 +128,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-old-etcd test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces

@@ -26,7 +26,7 @@ SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
 
 LONGEST = ("tests/sim/", "tests/soak/", "tests/storage_soak/", "tests/chaos/")
-"""These begin first, or the other workers would wait for them at the end."""
+"""These begin first, or the other workers would wait for them at the end. They are marked ``slow``."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -35,11 +35,14 @@ def pytest_sessionstart() -> None:
     newest()
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.processes)
+        if item.nodeid.startswith(LONGEST):
+            item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish() -> None:

@@ -74,6 +74,7 @@ class Opened(Member):
         return dict(json.loads(json.dumps(found)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept_entries", [0, 5000], ids=["applied before it begins", "applied by the member"])
 @pytest.mark.parametrize("with_snapshot", [True, False], ids=["snapshot and log", "log alone"])
 @pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.tar.xz")), ids=lambda path: path.name.removesuffix(".tar.xz"))

@@ -159,6 +159,7 @@ def test_a_power_loss_at_any_step_leaves_what_starts(wal: str, upgrade: bool) ->
     assert seen == {0, 1, 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wal", ["", "/disk"])
 def test_a_power_loss_at_any_step_of_an_initial_snapshot_leaves_what_starts_with_its_data(wal: str) -> None:
     config = Config(data_dir="/data", wal_dir=wal, initial_snapshot="backup.db")

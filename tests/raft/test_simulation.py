@@ -30,6 +30,7 @@ NOT_BY_STORM = {
 """Found by the scenarios of ``test_paper`` instead: the storm hits the few steps that tell too rarely."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_invariants_hold_in_storms_and_the_cluster_recovers_after_them(group: int) -> None:
@@ -57,6 +58,7 @@ def test_invariants_hold_in_storms_and_the_cluster_recovers_after_them(group: in
         assert counts.get(kind, 0) >= per_run * runs, (kind, counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in NOT_BY_STORM])
 def test_a_broken_core_is_found(name: str) -> None:
     for seed in range(SEEDS_PER_MUTANT):

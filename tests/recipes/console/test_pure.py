@@ -20,6 +20,7 @@ documents = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(documents, st.sampled_from(sorted(STYLES)))
 def test_a_document_in_one_line_comes_back_as_it_was(document: object, style: str) -> None:
     text = json.dumps(document, separators=STYLES[style])
