@@ -33,9 +33,10 @@ OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
 test: test-old-etcd ## run the test suite
 	$(PYTEST)
 
-# TESTS_ETCD saves the build of the newest etcd. A test that the summary names as slow needs the mark `slow`.
-test-quick: $(VENV)/.dev ## the inner loop: tests that start no processes, without simulations; under two minutes
-	TESTS_ETCD=3.5.1 $(PYTEST) -n 3 -p tests.support.quick -m 'not processes and not slow' -rfE --durations=5 --durations-min=5
+# TESTS_ETCD saves the build of the newest etcd. A test that is skipped halfway may leave files open.
+test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or property tests; under two minutes
+	TESTS_ETCD=3.5.1 $(PYTEST) -n 3 -p tests.support.quick -m 'not (processes or slow or hypothesis)' \
+		-W ignore::ResourceWarning -rfE --durations=5 --durations-min=5
 
 test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test
 	TESTS_ETCD=3.5.1 $(PYTEST) -k etcd $(OLD_ETCD_TESTS)

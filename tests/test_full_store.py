@@ -69,6 +69,7 @@ async def test_a_burst_of_large_writes_stays_below_the_quota(tmp_path: Path, pol
         assert (await kv.txn(then=[Delete("k", prefix=True)])).succeeded  # what makes room is never refused
 
 
+@pytest.mark.slow
 async def test_locks_that_write_many_times_the_quota_are_all_granted(tmp_path: Path) -> None:
     async def work(name: str) -> None:
         for _ in range(100):

@@ -91,6 +91,7 @@ class CrashError(Exception):
     """The end of a process."""
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_machines_that_crash_before_and_after_every_kind_of_write_found_one_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

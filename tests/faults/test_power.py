@@ -19,6 +19,7 @@ from tests.support.simfs import Fault, Loss, PowerLossError, SimFileSystem
 SAMPLE = 350
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_every_crash_point_recovers_to_a_durable_prefix_with_all_that_was_acknowledged(seed: int) -> None:
     tried = try_crash_points(seed, steps=60, sample=SAMPLE)
@@ -37,6 +38,7 @@ def test_two_runs_of_one_seed_are_the_same_operation_by_operation() -> None:
     assert journals[0] == journals[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", Bug)
 def test_a_member_that_makes_a_known_mistake_is_found_out(bug: Bug) -> None:
     with pytest.raises((AssertionError, StartupError)):

@@ -16,8 +16,9 @@ from kvserver.config import Config
 from kvserver.mvcc import Store
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.request_times import SlowRequest
+from kvserver.node.service import NodeService
 from kvserver.node.shell.slow_requests import LINES_A_SECOND_MAX
-from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, RangeRequest
+from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, PutRequest, RangeRequest
 from kvserver.server import Server
 from kvserver.storage import Wal
 from recipes import Client, ClientError, Get, Put
@@ -76,11 +77,18 @@ async def scrape(url: str) -> dict[str, float]:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("repeats", [1, 150_000], ids=["on the loop", "on the log thread"])
 async def test_a_slow_disk_is_named(
-    tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, repeats: int
+    tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, repeats: int
 ) -> None:
+    put = NodeService.put
+
+    def put_on_a_slow_disk(service: NodeService, raw: bytes, request: PutRequest, done: Any) -> None:
+        if request.key == b"slow":  # not earlier: a background write could use up the delay before the request arrives
+            clock.slow_down(Wal, "_write")
+        put(service, raw, request, done)
+
+    monkeypatch.setattr(NodeService, "put", put_on_a_slow_disk)
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
         await kv.put("quick", "v")
-        clock.slow_down(Wal, "_write")
         await kv.put("slow", "secret" * repeats)
     (line,) = lines(caplog)
     assert (line["message"], line["key"], line["spent"]) == ("slow request: Put took 2.000 s", "slow", {"disk": 2})

@@ -13,8 +13,8 @@ import pytest
 import recipes
 from recipes import Client
 
-NO_DURATIONS = {"weight", "percent", "rate", "share_max", "bytes_per_second", "done"}
-"""Parameters whose numbers count something else."""
+NO_DURATIONS = {"weight", "percent", "rate", "share_max", "bytes_per_second", "done", "clock"}
+"""Parameters whose numbers are something else."""
 
 RESULTS = {"QueueStats", "Registration"}
 """Classes that the recipes make, not programs."""
