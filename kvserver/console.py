@@ -24,7 +24,8 @@ from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import StartupError
 from kvserver.flags import address_of
-from kvserver.inputs import bounded_path, read_file
+from kvserver.input_files import bounded_path
+from kvserver.inputs import read_file
 from kvserver.processes import child_options, stop_process
 from kvserver.security.credentials import Credentials
 from kvserver.security.tls_machine import TlsMachine

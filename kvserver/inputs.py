@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import errno
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from pathlib import PurePath
 from typing import BinaryIO
 
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LINE_BYTES_MAX
@@ -33,38 +31,10 @@ def read_line(stream: BinaryIO, bytes_max: int = INPUT_LINE_BYTES_MAX) -> bytes:
     return _checked(stream.readline(bytes_max + 1), bytes_max, f"a line of {STDIN}")
 
 
-def read_file(path: str | os.PathLike[str], bytes_max: int = INPUT_FILE_BYTES_MAX) -> bytes:
+def read_file(path: str | PurePath, bytes_max: int = INPUT_FILE_BYTES_MAX) -> bytes:
     """Return a file's content, or raise an ``OSError`` such as :class:`InputTooLargeError`."""
     with open(path, "rb") as file:
-        return read_stream(file, bytes_max, os.fspath(path))
-
-
-@contextmanager
-def bounded_path(path: str) -> Iterator[str]:
-    """Yield a path with the same content, checked for its size: for OpenSSL, which opens files itself."""
-    data = read_file(path)
-    if os.path.isfile(path):
-        yield path
-        return
-    with anonymous_file(data) as copy:  # a pipe can be read only once
-        yield f"/dev/fd/{copy.fileno()}"
-
-
-@contextmanager
-def anonymous_file(data: bytes) -> Iterator[BinaryIO]:
-    """Yield a file without a name that holds the data, in memory where the system can."""
-    file: BinaryIO
-    if hasattr(os, "memfd_create"):
-        file = open(os.memfd_create("input"), "w+b")  # noqa: SIM115
-    else:
-        import tempfile
-
-        file = tempfile.TemporaryFile()  # noqa: SIM115
-    with file:
-        file.write(data)
-        file.flush()
-        file.seek(0)
-        yield file
+        return read_stream(file, bytes_max, str(path))
 
 
 def _checked(data: bytes, bytes_max: int, name: str) -> bytes:

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.inputs import InputTooLargeError, bounded_path, read_file, read_line, read_stream
+from kvserver.input_files import bounded_path
+from kvserver.inputs import InputTooLargeError, read_file, read_line, read_stream
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LINE_BYTES_MAX
 from recipes.config.store import DOCUMENT_BYTES_MAX
 from recipes.ctl.cli import main

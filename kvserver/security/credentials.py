@@ -23,7 +23,8 @@ from pathlib import Path
 from socket import socket
 
 from kvserver.errors import StartupError
-from kvserver.inputs import bounded_path, read_file
+from kvserver.input_files import bounded_path
+from kvserver.inputs import read_file
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.security import names
 from kvserver.security.revocation import find_revoked, revoked_serials

@@ -6,7 +6,8 @@ import os
 import sys
 from typing import TYPE_CHECKING, Protocol
 
-from kvserver.inputs import bounded_path, read_file
+from kvserver.input_files import bounded_path
+from kvserver.inputs import read_file
 from recipes._base.environment import split_endpoints, split_user
 from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
