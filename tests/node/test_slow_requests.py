@@ -18,7 +18,7 @@ from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.request_times import SlowRequest
 from kvserver.node.service import NodeService
 from kvserver.node.shell.slow_requests import LINES_A_SECOND_MAX
-from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, PutRequest, RangeRequest
+from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, RangeRequest
 from kvserver.server import Server
 from kvserver.storage import Wal
 from recipes import Client, ClientError, Get, Put
@@ -47,6 +47,17 @@ class SteppedClock:
             return quick(*arguments, **named)
 
         self._monkeypatch.setattr(owner, name, slow)
+
+    def slow_down_disk_for(self, method: str, text: str) -> None:
+        """Slow the first write after a request with a text arrives; an earlier one could be a background write."""
+        call = getattr(NodeService, method)
+
+        def arrive(*arguments: Any) -> None:
+            if text in repr(arguments[1:3]):
+                self.slow_down(Wal, "_write")
+            call(*arguments)
+
+        self._monkeypatch.setattr(NodeService, method, arrive)
 
 
 @pytest.fixture
@@ -77,16 +88,9 @@ async def scrape(url: str) -> dict[str, float]:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("repeats", [1, 150_000], ids=["on the loop", "on the log thread"])
 async def test_a_slow_disk_is_named(
-    tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, repeats: int
+    tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, repeats: int
 ) -> None:
-    put = NodeService.put
-
-    def put_on_a_slow_disk(service: NodeService, raw: bytes, request: PutRequest, done: Any) -> None:
-        if request.key == b"slow":  # not earlier: a background write could use up the delay before the request arrives
-            clock.slow_down(Wal, "_write")
-        put(service, raw, request, done)
-
-    monkeypatch.setattr(NodeService, "put", put_on_a_slow_disk)
+    clock.slow_down_disk_for("put", "secret")
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
         await kv.put("quick", "v")
         await kv.put("slow", "secret" * repeats)
@@ -140,7 +144,7 @@ async def test_the_flag_says_what_is_slow_and_no_password_shows(
         Client(server.client_url) as kv,
     ):
         await kv.put("quick", "v")
-        clock.slow_down(Wal, "_write")
+        clock.slow_down_disk_for("change_auth", "ada")
         await kv.rpc.auth.user_add(AuthUserAddRequest(name="ada", password="secret"))
     assert len(lines(caplog)) == count
     assert not any("secret" in str(line) or "request-bytes" in line for line in lines(caplog))
