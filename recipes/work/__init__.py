@@ -235,13 +235,14 @@ class Work:
         Raises:
             InUseError: workers are running; nothing was deleted.
         """
-        store, live = self.queue._store, f"work/{self.name}/"
-        prefixes = (store.base, f"queues/{self.name}@", live, self._result_key(""))
+        # Not all of "work/<name>/": a lock or other data of the application may have that name.
+        store, workers, progress = self.queue._store, f"work/{self.name}/workers/", f"work/{self.name}/progress/"
+        prefixes = (store.base, f"queues/{self.name}@", workers, progress, self._result_key(""))
         return await delete_unless_in_use(
             self._client,
             f"pool {self.name!r}",
             [Delete(prefix, prefix=True) for prefix in prefixes],
-            in_use=(*store.in_use, f"{live}workers/"),
+            in_use=(*store.in_use, workers),
             force=force,
             timeout=timeout,
         )

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from recipes import Client, InUseError, Job, Queue, SessionLostError, Work, WorkJob
+from recipes import Client, InUseError, Job, Lock, Queue, SessionLostError, Work, WorkJob
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import eventually
 
@@ -39,6 +39,15 @@ async def test_a_pool_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> No
     assert await Work(kv, "mail").delete() == len(own)
     assert await all_keys(kv) == neighbours
     assert await Work(kv, "mail").delete() == 0
+
+
+async def test_deleting_a_pool_leaves_a_lock_of_a_similar_name_held(kv: Client) -> None:
+    await fill(Work(kv, "mail"))
+    await kv.put("work/mail/status", "paused")
+    async with Lock(kv, "work/mail") as held:
+        await Work(kv, "mail").delete()
+        assert await kv.txn(when=[held.guard()])
+    assert await all_keys(kv) == {"work/mail/status"}
 
 
 async def test_a_queue_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
