@@ -104,6 +104,21 @@ async def _first(fires: AsyncIterator[Fire], number: int) -> AsyncIterator[Fire]
             return
 
 
+@pytest.mark.asyncio
+async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProcess) -> None:
+    granted = [one for one in permissions.permissions("cron", "old") if not one.key.startswith(b"fires.workers/")]
+    async with as_user(guarded, granted) as kv:
+        cron, times = Cron(kv, "old", 1), set()
+
+        async def handler(fire: Fire) -> None:
+            times.add(fire.time)
+            if len(times) == 2:
+                cron.stop()
+
+        await cron.run(handler)
+        assert len(times) >= 2
+
+
 async def use_work(kv: Client, root: Client) -> None:
     pool = Work(kv, "pool")
     async with pool.view() as view, pool.worker("w1") as worker:
