@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 from collections.abc import Mapping
 from enum import Enum
 from functools import lru_cache
@@ -14,6 +15,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
+
+logger = logging.getLogger(__name__)
 
 Model = TypeVar("Model")
 """A pydantic model or a dataclass."""
@@ -130,17 +133,21 @@ def _write_model(value: object) -> bytes:
     )
 
 
-def changed_fields(given: object, back: object, *, excluded: bool, path: str = "") -> list[str]:
+def changed_fields(
+    given: object, back: object, *, excluded: bool, path: str = "", owner: type | None = None
+) -> list[str]:
     """Return the dotted names of the fields that are not what they were, after writing and reading.
 
     Another type for the same content is no change: a tuple may come back as a list, and "8" as 8. Another model or
-    enum class is one: a union picks the first class that fits.
+    enum class is one: a union picks the first class that fits. A subclass that the model does not mention is read as
+    the declared class, with a warning.
 
     Args:
         given: What was written.
         back: What was read.
         excluded: Whether fields count that the model leaves out on purpose.
         path: Where both are.
+        owner: The model that has them as a field.
 
     >>> changed_fields({"db": {"size": 5, "tags": ("a",)}}, {"db": {"size": 4, "tags": ["a"]}}, excluded=True)
     ['db.size']
@@ -151,20 +158,42 @@ def changed_fields(given: object, back: object, *, excluded: bool, path: str = "
     except ValueError:
         pass  # arrays have no truth; they are compared as they are written
     written, read = _classes(given), _classes(back)
-    if written and read and written != read and path:
+    if written and read and written != read and path and not _is_upcast(owner, type(given), type(back)):
         names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
         return [f"{path} ({names[0]} is read as {names[1]})"]
     before, after = _parts(given, excluded), _parts(back, excluded)
     if before is None or after is None:
         return [] if _revealed(given) == _revealed(back) else [path or "the whole"]
-    changed = []
+    changed, owner = [], type(back) if _is_model(back) else owner
     for name in before if _is_model(back) else before | after:  # a model fills in what a dict left out
         inner = f"{path}.{name}" if path else name
         if name in before and name in after:
-            changed += changed_fields(before[name], after[name], excluded=excluded, path=inner)
+            changed += changed_fields(before[name], after[name], excluded=excluded, path=inner, owner=owner)
         else:
             changed.append(inner)
     return changed
+
+
+@lru_cache(maxsize=ADAPTERS_MAX)
+def _is_upcast(owner: type | None, written: type, read: type) -> bool:
+    """Return whether a field of ``owner`` declares only a base class of what it was given; warn once if so."""
+    if owner is None or written is read or not issubclass(written, read):
+        return False
+    if _mentions(_adapter(owner).core_schema, written):
+        return False
+    logger.warning(
+        "%s: a %s is read back as its base class %s; declare a union with a discriminator if the class matters",
+        owner.__name__,
+        written.__name__,
+        read.__name__,
+    )
+    return True
+
+
+def _mentions(schema: object, kind: type) -> bool:
+    """Return whether a class occurs anywhere in a pydantic core schema."""
+    parts = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ()
+    return schema is kind or any(_mentions(part, kind) for part in parts)
 
 
 def _classes(value: object) -> set[type]:

@@ -106,7 +106,7 @@ Door, Shop = Enum("Door", {"OPEN": 1}), Enum("Shop", {"OPEN": 1})
         (list[Delete | Archive], [Delete(account=1), Archive(account=7)], r"action\.1 \(Archive"),
         (dict[str, Delete | Archive], {"a": Archive(account=7)}, r"action\.a \(Archive"),
         (frozenset[Delete | Archive], frozenset({Archive(account=7)}), "Archive is read as Delete"),
-        (Delete, SoftDelete(account=7), "SoftDelete is read as Delete"),
+        (Delete | SoftDelete, SoftDelete(account=7), "SoftDelete is read as Delete"),
         (Parcel | Letter, LETTER, "Letter is read as Parcel"),
         (Door | Shop, Shop.OPEN, "Shop is read as Door"),
     ],
@@ -116,6 +116,12 @@ def test_what_would_be_read_as_another_class_is_refused(kind: Any, action: objec
     for value in (command, [command]):
         with pytest.raises(ValueError, match=said):
             to_value(value)
+
+
+def test_a_subclass_in_a_field_of_its_base_class_is_written_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    command = create_model("Command", actions=(list[Delete], ...))(actions=[SoftDelete(account=7)])
+    assert to_value(command) == to_value(command) == b'{"actions":[{"account":7}]}'
+    assert caplog.text.count("a SoftDelete is read back as its base class Delete") == 1
 
 
 def test_classes_that_can_be_told_apart_come_back() -> None:
