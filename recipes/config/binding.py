@@ -34,7 +34,7 @@ from recipes.config.document import (
     write_document,
 )
 from recipes.config.merging import carry_over, with_field
-from recipes.config.schema import as_meant, field_paths, unknown_fields, without_values
+from recipes.config.schema import ScalarNotes, as_meant, field_paths, unknown_fields, without_values
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
@@ -50,14 +50,18 @@ class Usable(Generic[Model]):
         raw: What it was read from; empty for the default.
         version: The revision at which it was written; 0 for the default.
         unknown_fields: Fields that have no effect, each with the name that was probably meant, or "".
-        guesses: A note for each ambiguous YAML scalar in a field without a type.
+        notes: Its doubtful YAML scalars.
     """
 
     model: Model
     raw: Raw
     version: int
     unknown_fields: dict[str, str] = field(default_factory=dict)
-    guesses: tuple[str, ...] = ()
+    notes: ScalarNotes = field(default_factory=ScalarNotes)
+
+    def new_errors(self, before: Usable[Model] | None) -> list[str]:
+        """Return the errors among the notes that an earlier version did not have."""
+        return [note for note in self.notes.errors if before is None or note not in before.notes.errors]
 
 
 class Binding(Generic[Model]):
@@ -109,11 +113,11 @@ class Binding(Generic[Model]):
             ConfigInvalidError: the document does not parse or validate.
         """
         model, plain = self.read(raw), self.plain(raw)
-        guesses: list[str] = []
+        notes = ScalarNotes()
         if self._format == "yaml":
-            as_meant(plain, self._schema, guesses)
+            as_meant(plain, self._schema, notes)
         unknown = {".".join(path): meant for path, meant in self._unknown_fields(plain).items()}
-        return Usable(model, raw, version, unknown, tuple(guesses))
+        return Usable(model, raw, version, unknown, notes)
 
     def plain(self, raw: Mapping[bytes, bytes]) -> Json:
         """Return a stored configuration as plain data.

@@ -3,6 +3,9 @@
 It should be the one that running processes kept. A document that was written with a plain put is not in the history,
 so two more places are searched: the copy that a running process stored when it rejected the active version, and the
 key's earlier revisions, until they are compacted.
+
+A YAML document whose only fault is a number such as ``010`` was valid up to release 0.3.0. Unless running processes
+rejected it, it is used as that release read it: an upgrade must not cost a program its settings.
 """
 
 from __future__ import annotations
@@ -27,7 +30,12 @@ REVISIONS_MAX = 20
 
 
 async def newest_valid(
-    client: Client, store: ConfigStore, binding: Binding[Model], format: DocumentFormat | None, active: int
+    client: Client,
+    store: ConfigStore,
+    binding: Binding[Model],
+    format: DocumentFormat | None,
+    rejected: Raw,
+    active: int,
 ) -> Usable[Model] | None:
     """Return the newest stored version that the program can use; None if there is none, or no server responds.
 
@@ -36,23 +44,42 @@ async def newest_valid(
         store: The configuration.
         binding: The program's model.
         format: How the document is written; None for a tree of keys.
-        active: The version of the active configuration; 0 if it was deleted.
+        rejected: The active configuration.
+        active: Its version; 0 if it was deleted.
     """
+    if format == "yaml" and rejected:
+        with suppress(ConfigInvalidError):
+            ambiguous = await call_user_code(binding.load, rejected, active)
+            kept = await _newest(store.key, binding, _kept_by_others(client, store.key, active), None, rejected={})
+            if kept is None or not ambiguous.new_errors(kept):
+                return ambiguous
     found: Usable[Model] | None = None
     revisions = _revisions(client, store.key, active, is_tree=format is None)
     for versions in (_history(store, format), _kept_by_others(client, store.key, active), revisions):
         if versions is revisions and format is None and found is None:
             break  # a tree that was never known to be valid: its earlier revisions are only half written
-        try:
-            async with aclosing(versions):
-                async for raw, version in versions:
-                    if found is not None and version <= found.version:
-                        break
+        found = await _newest(store.key, binding, versions, found, rejected)
+    return found
+
+
+async def _newest(
+    key: str,
+    binding: Binding[Model],
+    versions: AsyncGenerator[tuple[Raw, int], None],
+    found: Usable[Model] | None,
+    rejected: Raw,
+) -> Usable[Model] | None:
+    """Return the first valid one of ``versions`` if it is newer than ``found``, else ``found``."""
+    try:
+        async with aclosing(versions):
+            async for raw, version in versions:
+                if found is not None and version <= found.version:
+                    break
+                if raw != rejected:
                     with suppress(ConfigInvalidError):
-                        found = await call_user_code(binding.load, raw, version)
-                        break
-        except ClientError as error:
-            logger.info("the history of %s cannot be read: %s", store.key, error)
+                        return await call_user_code(binding.load, raw, version)
+    except ClientError as error:
+        logger.info("the history of %s cannot be read: %s", key, error)
     return found
 
 

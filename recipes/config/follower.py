@@ -21,6 +21,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -255,16 +256,14 @@ class Follower(Openable, Generic[Model]):
         """
         found = None
         if self._mirror.revision:  # else no server can be reached
-            active = newest_revision(self._mirror.state)
-            found = await newest_valid(self._client, self.store, self._binding, self._format, active)
+            raw, active = self._raw(self._mirror.state), newest_revision(self._mirror.state)
+            found = await newest_valid(self._client, self.store, self._binding, self._format, raw, active)
         if cached is not None:
             document = {key: item for key, item in cached.state.items() if key != self._staged_key}
-            try:
-                kept = await self._read(document)
-                if kept.raw and (found is None or kept.version > found.version):
-                    found = kept
-            except ConfigInvalidError:
-                pass
+            raw, version = self._raw(document), newest_revision(document)
+            if raw and (found is None or version > found.version):
+                with suppress(ConfigInvalidError):
+                    found = await call_user_code(self._binding.load, raw, version)
         return found
 
     async def _fall_back(self, cached: Snapshot | None = None) -> bool:
@@ -285,13 +284,16 @@ class Follower(Openable, Generic[Model]):
         self.last_error = error
         return True
 
+    def _raw(self, state: State) -> Raw:
+        return {key[len(self._prefix) :]: item.value for key, item in state.items()}
+
     async def _read(self, state: State) -> Usable[Model]:
         """Return the configuration that a state of the document's keys holds.
 
         Raises:
             ConfigInvalidError: it holds none that is valid.
         """
-        raw = {key[len(self._prefix) :]: item.value for key, item in state.items()}
+        raw = self._raw(state)
         if raw or (self._applied is not None and not self._applied.raw):
             return await self._load(raw, newest_revision(state))
         if self._keeps and self._was_stored:
@@ -305,7 +307,10 @@ class Follower(Openable, Generic[Model]):
     async def _load(self, raw: Raw, version: int) -> Usable[Model]:
         if self._applied is not None and raw == self._applied.raw:  # back to what is active
             return replace(self._applied, version=version)
-        return await call_user_code(self._binding.load, raw, version)
+        loaded = await call_user_code(self._binding.load, raw, version)
+        if reason := "; ".join(loaded.new_errors(self._applied)):
+            raise ConfigInvalidError(f"{self._key} is ambiguous: {reason}", reason=reason)
+        return loaded
 
     def _take(self, new: Usable[Model], state: State, *, staged: bool) -> None:
         """Activate a configuration.
@@ -343,9 +348,9 @@ class Follower(Openable, Generic[Model]):
             if old is None or name not in old.unknown_fields:
                 hint = f": did you mean {meant!r}?" if meant else ""
                 logger.warning("configuration %s: %r is no field and has no effect%s", self._key, name, hint)
-        for guess in new.guesses:
-            if old is None or guess not in old.guesses:
-                logger.warning("configuration %s has an ambiguous value in an untyped field: %s", self._key, guess)
+        for note in (*new.notes.warnings, *new.new_errors(old)):
+            if old is None or note not in old.notes.warnings:
+                logger.warning("configuration %s uses an ambiguous value: %s", self._key, note)
 
     def _fits(self, schema: Mapping[str, Json]) -> bool:
         """Return whether a schema accepts the active configuration."""

@@ -14,8 +14,9 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
+from typing import cast
 
 from recipes.client.types import Json
 from recipes.config.syntax import Ambiguous
@@ -79,11 +80,9 @@ def problems(document: Json, schema: Schema, *, is_yaml: bool = False) -> list[s
     >>> problems({"size": 0}, schema), problems({}, schema), problems({"size": "3"}, schema)
     (['size: should be at least 1'], ['size: is missing'], [])
     """
-    try:
-        meant = as_meant(document, schema) if is_yaml else document
-    except ValueError as error:
-        return [str(error)]
-    return list(_Check(schema).visit(meant, schema, ()))
+    notes = ScalarNotes()
+    meant = as_meant(document, schema, notes) if is_yaml else document
+    return notes.errors or list(_Check(schema).visit(meant, schema, ()))
 
 
 def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]:
@@ -104,18 +103,28 @@ def field_paths(schema: Schema) -> dict[tuple[str, ...], Schema]:
     return dict(_Check(schema).paths(schema, (), ()))
 
 
-def as_meant(document: Json, schema: Schema, guesses: list[str] | None = None) -> Json:
+@dataclass(slots=True)
+class ScalarNotes:
+    """The YAML scalars of a document that may not mean what they are read as, each with its place.
+
+    Attributes:
+        warnings: Those that probably do: ``0644``, or ``no`` in a field without a type.
+        errors: Those that a new version is rejected for: ``010`` or ``no`` in a number field.
+    """
+
+    warnings: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+
+
+def as_meant(document: Json, schema: Schema, notes: ScalarNotes | None = None) -> Json:
     """Return a YAML document in which each unquoted scalar has the type that its field wants.
 
     Args:
         document: The parsed document.
         schema: The model's schema.
-        guesses: Collects a note for each ``no`` or ``1.10`` that was converted although its field has no type.
-
-    Raises:
-        ValueError: a number has a leading zero, so YAML 1.1 and 1.2 disagree about its value.
+        notes: Collects the doubtful scalars.
     """
-    return _Check(schema).as_meant(document, schema, (), [] if guesses is None else guesses)
+    return _Check(schema).as_meant(document, schema, (), notes or ScalarNotes())
 
 
 class _Check:
@@ -213,20 +222,19 @@ class _Check:
             for inner in (rules.get("items"), rules.get("additionalProperties"), *_list(rules.get("prefixItems"))):
                 yield from self.paths(inner, (*path, "*"), (*inside, rules))
 
-    def as_meant(self, value: Json, schema: object, path: tuple[str, ...], guesses: list[str]) -> Json:
+    def as_meant(self, value: Json, schema: object, path: tuple[str, ...], notes: ScalarNotes) -> Json:
         """Return a value with each unquoted scalar in it decided."""
         choices = list(self._choices(schema, 0))
         if isinstance(value, dict):
             return {
-                name: self.as_meant(inner, _part(choices, name), (*path, name), guesses)
-                for name, inner in value.items()
+                name: self.as_meant(inner, _part(choices, name), (*path, name), notes) for name, inner in value.items()
             }
         if isinstance(value, list):
             return [
-                self.as_meant(item, _part(choices, place), (*path, str(place)), guesses)
+                self.as_meant(item, _part(choices, place), (*path, str(place)), notes)
                 for place, item in enumerate(value)
             ]
-        return _scalar_as_meant(value, choices, _place(path), guesses)
+        return _scalar_as_meant(value, choices, _place(path), notes)
 
     def _choices(self, schema: object, depth: int) -> Iterator[Schema]:
         rules = self._resolved(schema)
@@ -238,28 +246,35 @@ class _Check:
                 yield from self._choices(choice, depth + 1)
 
 
-def _scalar_as_meant(scalar: Json, choices: list[Schema], place: str, guesses: list[str]) -> Json:
+def _scalar_as_meant(scalar: Json, choices: list[Schema], place: str, notes: ScalarNotes) -> Json:
     """Return a scalar as text or converted, whichever the field's types allow."""
     kinds = {kind for choice in choices for kind in _kinds(choice)} - {"null", "object", "array"}
     if not isinstance(scalar, Ambiguous):
         return json.dumps(scalar) if kinds == {"string"} and type(scalar) in (int, float) else scalar
     text, value = str(scalar), scalar.value
     if not kinds:
-        untyped = scalar.untyped()
-        if isinstance(untyped, bool) or re.fullmatch(r"\d+\.\d+0", text):
-            guesses.append(f"{place}: {text} is read as {json.dumps(untyped)}; write that, or quote it if it is text")
+        untyped = cast(int, value) if scalar.is_file_mode else scalar.untyped()
+        if isinstance(untyped, bool) or scalar.is_octal or re.fullmatch(r"\d+\.\d+0", text):
+            advice = "write a number without leading zeros" if untyped == text else "write that"
+            notes.warnings.append(
+                f"{place}: {text} is read as {json.dumps(untyped)}; {advice}, or quote it if it is text"
+            )
         return untyped
     if any(text in _list(choice.get("enum")) or text == choice.get("const") for choice in choices):
         return text
     if isinstance(value, date):
         return value.isoformat() if kinds & {"date", "date-time"} else text
     if isinstance(value, bool):
+        if kinds <= {"integer", "number"}:
+            notes.errors.append(f"{place}: {text} is {value:d} in YAML 1.1 and text in YAML 1.2: write a number")
+            return int(value)
         return value if "boolean" in kinds else text
     if not kinds & {"integer", "number", "duration", "date-time"} or "time" in kinds:
         return text
     if scalar.is_octal:
         plain = int(text.replace("_", ""))
-        raise ValueError(f"{place}: {text} is {value} in YAML 1.1 and {plain} in YAML 1.2: write {value} or {plain}")
+        note = f"{place}: {text} is {value} in YAML 1.1 and {plain} in YAML 1.2: write {value} or {plain}"
+        (notes.warnings if scalar.is_file_mode else notes.errors).append(note)
     return value
 
 

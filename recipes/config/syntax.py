@@ -66,6 +66,11 @@ class Ambiguous(str):
         """Whether a leading zero makes it another number in YAML 1.1 than in YAML 1.2, as in ``010``."""
         return re.fullmatch(r"[-+]?0[0-7_]+", self) is not None and self.value != int(self.replace("_", ""))
 
+    @property
+    def is_file_mode(self) -> bool:
+        """Whether it is written as file modes are, such as ``0644``: octal is then most likely meant."""
+        return re.fullmatch(r"0[0-7]{3}", self) is not None
+
     def untyped(self) -> bool | float | str:
         """Return its value for a field without a type: zero-padded digits, times and dates stay text."""
         if isinstance(self.value, date) or re.search(r":|^[-+]?0[0-9_]+$", self):

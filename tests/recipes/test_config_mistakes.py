@@ -15,6 +15,7 @@ from recipes import Client, ConfigInvalidError, HotConfig, sync
 from recipes.config.binding import Binding
 from recipes.config.document import read_document, write_document
 from recipes.config.schema import problems
+from tests.support.waiting import eventually
 
 SECONDS = 30
 
@@ -64,7 +65,8 @@ def test_what_only_changes_its_type_is_published(value: Any) -> None:
         (date, "2026-03-01", date(2026, 3, 1)),
         (datetime, "2026-3-1 10:00:00 Z", datetime(2026, 3, 1, 10, tzinfo=UTC)),
         (dict[str, int], "{no: 1, on: 2, 010: 3, 1.10: 4}", {"no": 1, "on": 2, "010": 3, "1.10": 4}),
-        (Any, "[010, no, 1_000, 0.50]", ["010", False, 1000, 0.5]),
+        (Any, "[010, no, 1_000, 0.50, 0644]", ["010", False, 1000, 0.5, 0o644]),
+        (int, "0644", 0o644),
     ],
 )
 def test_the_model_says_what_an_unquoted_yaml_scalar_is(kind: Any, written: str, meant: object) -> None:
@@ -80,21 +82,59 @@ def test_the_model_says_what_an_unquoted_yaml_scalar_is(kind: Any, written: str,
     [
         (int, "010", "at: 010 is 8 in YAML 1.1 and 10 in YAML 1.2: write 8 or 10"),
         (list[float | None], "[1, -0644]", "at.1: -0644 is -420 in YAML 1.1 and -644"),
-        (int, "no", "at: "),
+        (int, "no", "at: no is 0 in YAML 1.1"),
     ],
 )
 def test_a_guess_about_a_number_is_refused_by_programs_and_beforehand(kind: Any, written: str, said: str) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     assert said in problems(read_document(f"at: {written}", "yaml"), binding.schema(), is_yaml=True)[0]
-    with pytest.raises(ConfigInvalidError, match=said):
-        binding.read({b"": f"at: {written}".encode()})
+    assert said in binding.load({b"": f"at: {written}".encode()}, 1).new_errors(None)[0]
+
+
+class Daemon(BaseModel):
+    host: str = "localhost"
+    umask: int = 0
+    retries: int = 0
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("default", [None, Daemon()])
+async def test_a_stored_leading_zero_costs_no_program_its_settings(
+    kv: Client, default: Daemon | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def program() -> HotConfig[Daemon]:
+        return HotConfig(kv, "app.yaml", model=Daemon, default=default)
+
+    await kv.put("app.yaml", "host: older")
+    await kv.put("app.yaml", "{host: a, umask: 022}")
+    async with program() as running:
+        assert running.current == Daemon(host="a", umask=0o22)
+        assert "umask: 022 is 18 in YAML 1.1" in str(running.last_error)
+        assert "uses an ambiguous value: umask: 022" in caplog.text
+        await eventually(lambda: kv.get("app.yaml@refused/@last-good"))
+
+        await kv.put("app.yaml", "{host: b, umask: 022}")
+        await running.wait_for(lambda daemon: daemon.host == "b", timeout=SECONDS)
+        async with program() as started:
+            assert started.current == running.current
+
+
+@pytest.mark.asyncio
+async def test_a_new_leading_zero_is_rejected_by_running_and_starting_programs(kv: Client) -> None:
+    await kv.put("app.yaml", "retries: 3")
+    async with HotConfig(kv, "app.yaml", model=Daemon) as running:
+        await running.store.publish("retries: 010")
+        await eventually(lambda: kv.get("app.yaml@refused/@last-good"))
+        async with HotConfig(kv, "app.yaml", model=Daemon) as started:
+            assert started.current == running.current == Daemon(retries=3)
+            assert "write 8 or 10" in str(started.last_error)
 
 
 @pytest.mark.asyncio
 async def test_a_guess_in_an_untyped_field_is_logged(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     await kv.put("app.yaml", "at: {country: no, version: 1.10, size: 1_000, debug: true}")
     async with HotConfig(kv, "app.yaml", model=create_model("App", at=(dict[str, Any], ...))):
-        assert [record.getMessage().partition("field: ")[2].partition(";")[0] for record in caplog.records] == [
+        assert [record.getMessage().partition("value: ")[2].partition(";")[0] for record in caplog.records] == [
             "at.country: no is read as false",
             "at.version: 1.10 is read as 1.1",
         ]
