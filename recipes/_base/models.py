@@ -158,7 +158,8 @@ def changed_fields(
     except ValueError:
         pass  # arrays have no truth; they are compared as they are written
     written, read = _classes(given), _classes(back)
-    if written and read and written != read and path and not _is_upcast(owner, type(given), type(back)):
+    pair: tuple[type, type] = type(given), type(back)
+    if written and read and written != read and path and not _is_upcast(owner, *pair):
         names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
         return [f"{path} ({names[0]} is read as {names[1]})"]
     before, after = _parts(given, excluded), _parts(back, excluded)
