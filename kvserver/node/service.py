@@ -290,7 +290,7 @@ class NodeService:
             self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
         elif size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
-        elif size <= self._admission.credit_bytes:
+        elif size <= self._admission.credit_bytes and txn.length <= limits.TXN_OPERATIONS_FEW:
             self._admission.credit_bytes -= size
             self._propose(formats.TXN, raw, txn, done)
         elif has_put(txn):

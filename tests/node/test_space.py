@@ -351,3 +351,51 @@ def test_beside_a_member_of_the_release_before_only_entries_that_it_knows_are_wr
     assert shell.machine.store.compact_revision > 0
     kinds = {entry.data.removeprefix(formats.CLUSTER)[:1] for entry in shell.durable_entries() if not entry.type}
     assert kinds == {b"", formats.MEMBER_PUBLISH, formats.CLUSTER_VERSION, formats.PUT, formats.COMPACT}
+
+
+# -- bursts -----------------------------------------------------------------------------------------------------------
+
+SMALL_MEMORY = {"quota_bytes": 1 << 30, "memory_bytes": limits.MEMORY_BUDGET_BYTES_MIN}
+
+
+@pytest.mark.parametrize(
+    ("changes", "key_bytes", "txns"),
+    [(SMALL_MEMORY, 1, 240), (SMALL_MEMORY, 200, 100), ({}, 1, 90)],
+    ids=["memory, short keys", "memory, long keys", "quota"],
+)
+def test_a_burst_of_txns_with_many_keys_leaves_the_reserve_to_locks(
+    changes: dict[str, int], key_bytes: int, txns: int
+) -> None:
+    shell = member(**changes)
+    keys = ([(b"%d/%d" % (number, n)).ljust(key_bytes) for n in range(128)] for number in range(txns))
+    tickets = [submit(shell, txn(*(put_op(key, b"") for key in some))) for some in keys]
+    while not all(ticket.done for ticket in tickets):
+        shell.ticks()
+    assert 0.85 < shell.engine.space.usage().live < 0.92
+    assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=10))
+    assert accepts(shell, pb.PutRequest(key=b"lock", lease=1))
+
+
+def test_waiting_writes_are_bounded_by_the_memory_budget_and_a_small_one_still_waits() -> None:
+    shell = member(**SMALL_MEMORY)
+    tickets = [submit(shell, put(b"k", bytes(500_000))) for _ in range(40)]
+    assert sum(write.size for write in shell.engine.admission.waiting) <= shell.engine.space.budget.memory_bytes
+    small = submit(shell, pb.LeaseGrantRequest(ID=1, TTL=10))
+    while not all(ticket.done for ticket in (*tickets, small)):
+        shell.ticks()
+    assert {type(ticket.result) for ticket in tickets} == {bytes, errors.TooManyRequestsError}
+    assert isinstance(small.result, bytes)
+    again = [submit(shell, put(b"k", bytes(500_000))) for _ in range(7)]
+    while not all(ticket.done for ticket in again):
+        shell.ticks()
+    assert {type(ticket.result) for ticket in again} == {bytes}
+
+
+def test_writes_that_wait_behind_a_stalled_disk_do_not_report_an_empty_store_as_full() -> None:
+    shell = member()
+    tickets = [submit(shell, put(b"k", bytes(10_000))) for _ in range(30)]
+    for _ in range(shell.engine.settings.request_timeout_ticks):
+        shell.ticks(settled=False)
+    assert type(tickets[-1].result) is errors.TooManyRequestsError
+    shell.settle()
+    assert alarms(shell) == []

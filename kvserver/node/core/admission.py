@@ -29,6 +29,9 @@ from kvserver.node.core.transport import Done, Result
 _MEMORY_PER_BYTE_MAX = 50
 """How many resident bytes one byte of a request can become: a grant of ten bytes makes a lease."""
 
+_STORED_PER_BYTE = 2
+"""What a byte in flight may become in the store: a record adds revisions, and memory holds its key twice."""
+
 
 @dataclass(slots=True)
 class Write:
@@ -71,6 +74,9 @@ class Admission:
         self._timeout_ticks = timeout_ticks
         self._ticks = 0
         self._retries: list[Write] = []
+        self._waiting_bytes = 0
+        self._in_flight_keys = 0
+        """Of the writes that were proposed here. A tiny key takes far more memory than its bytes in flight show."""
         self.credit_bytes = 0
         self.waiting: deque[Write] = deque()
 
@@ -81,7 +87,12 @@ class Admission:
         if len(self.waiting) + len(self._retries) >= limits.SPACE_WAITING_MAX:
             write.done(errors.TooManyRequestsError())
         elif self.waiting or not self._decide(write):
-            self.waiting.append(write)
+            bytes_max = self._manager.budget.memory_bytes // 2 or limits.RAFT_UNCOMMITTED_BYTES_MAX
+            if self._waiting_bytes >= bytes_max and write.size > limits.RESERVE_SMALL_BYTES:
+                write.done(errors.TooManyRequestsError())
+            else:
+                self._waiting_bytes += write.size
+                self.waiting.append(write)
 
     def advance(self) -> None:
         """Decide on the waiting writes, as far as that is possible now."""
@@ -91,11 +102,13 @@ class Admission:
                 self.waiting.appendleft(write)
                 self.credit_bytes = 0
                 return
+            self._waiting_bytes -= write.size
 
     def tick(self) -> None:
         """Let one tick pass."""
         self._ticks += 1
         self.credit_bytes = 0  # other members write too
+        self._waiting_bytes += sum(write.size for write in self._retries)
         self.waiting.extendleft(reversed(self._retries))
         self._retries.clear()
         self.advance()
@@ -103,6 +116,7 @@ class Admission:
     def fail(self, error: KvError) -> None:
         """End all writes that wait."""
         writes = [*self._retries, *self.waiting]
+        self._waiting_bytes -= sum(write.size for write in self.waiting)
         self._retries.clear()
         self.waiting.clear()
         for write in writes:
@@ -111,24 +125,35 @@ class Admission:
     def _decide(self, write: Write) -> bool:
         """Propose or reject a write; return False if it has to wait."""
         manager = self._manager
-        in_flight = self._in_flight_bytes()
+        in_flight = self._in_flight_bytes() * (_STORED_PER_BYTE if manager.is_auto else 1)
         alone = manager.usage(write.size, write.keys)
-        together = manager.usage(write.size + in_flight, write.keys)
+        together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
         fits = alone.live <= write.share
         if fits and together.total > 1 and (manager.can_shrink or (in_flight and manager.is_auto)):
             if not self._is_overdue(write):
                 if alone.total > 1:
                     manager.relieve(urgent=True)
                 return False
-            self._reject(write)
+            if alone.total <= 1 and manager.is_auto:  # the writes in flight are stuck; the store is not full
+                write.done(errors.TooManyRequestsError())
+            else:
+                self._reject(write)
         elif not (fits if manager.is_auto else together.total <= 1):
             self._reject(write)
         elif manager.has_reserve and together.live > manager.growth_share:
-            write.propose(True, partial(self._applied, write, alone.live <= manager.growth_share))
+            self._propose(write, True, partial(self._applied, write, alone.live <= manager.growth_share))
         else:
             self.credit_bytes = self._credit(min(manager.growth_share - together.live, 1 - together.total))
-            write.propose(False, write.done)
+            self._propose(write, False, write.done)
         return True
+
+    def _propose(self, write: Write, is_reserve: bool, done: Done) -> None:
+        def ended(result: Result) -> None:
+            self._in_flight_keys -= write.keys
+            done(result)
+
+        self._in_flight_keys += write.keys
+        write.propose(is_reserve, ended)
 
     def _credit(self, room: float) -> int:
         """Return the bytes that certainly fit into a share of the budget, with room to spare for the other members."""
