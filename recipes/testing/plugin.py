@@ -28,6 +28,7 @@ except ImportError:  # a blocking suite needs no plugin for asyncio
     from pytest import fixture as async_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _numbers = itertools.count(1)
+_NAMESPACE = pytest.StashKey[str]()
 
 
 @pytest.fixture(scope="session")
@@ -37,23 +38,22 @@ def kv_node() -> Iterator[EmbeddedNode]:
         yield node
 
 
-@pytest.fixture
-def kv_namespace() -> str:
-    """A namespace that no other test uses; that of ``kv`` and ``sync_kv``."""
-    return f"test-{next(_numbers)}/"
+def _namespace(request: pytest.FixtureRequest) -> str:
+    """Return a namespace that no other test uses. Not a fixture: a ``conftest.py`` may import only ``kv``."""
+    return str(request.node.stash.setdefault(_NAMESPACE, f"test-{next(_numbers)}/"))
 
 
 @async_fixture
-async def kv(kv_node: EmbeddedNode, kv_namespace: str) -> AsyncIterator[Client]:
+async def kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> AsyncIterator[Client]:
     """A client below a namespace that no other test uses."""
-    async with kv_node.client(namespace=kv_namespace) as client:
+    async with kv_node.client(namespace=_namespace(request)) as client:
         yield client
 
 
 @pytest.fixture
-def sync_kv(kv_node: EmbeddedNode, kv_namespace: str) -> Iterator[BlockingClient]:
+def sync_kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator[BlockingClient]:
     """A blocking client below a namespace that no other test uses."""
-    with BlockingClient(kv_node.endpoint, namespace=kv_namespace, timeout=30) as client:
+    with BlockingClient(kv_node.endpoint, namespace=_namespace(request), timeout=30) as client:
         yield client
 
 
