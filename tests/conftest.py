@@ -25,8 +25,11 @@ pytest_plugins = ["tests.support.crashes", "tests.support.reruns"]
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
 
-LONGEST = ("tests/sim/", "tests/soak/", "tests/storage_soak/", "tests/chaos/")
-"""These begin first, or the other workers would wait for them at the end. They are marked ``slow``."""
+LONGEST = ("tests/sim/", "tests/soak/")
+"""These begin first, or the other workers would wait for them at the end."""
+
+CAMPAIGNS = (*LONGEST, "tests/storage_soak/", "tests/chaos/")
+"""These are marked ``slow``. They do not all begin together: each keeps a cluster busy, and would starve the others."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -41,7 +44,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.processes)
-        if item.nodeid.startswith(LONGEST):
+        if item.nodeid.startswith(CAMPAIGNS):
             item.add_marker(pytest.mark.slow)
 
 
