@@ -166,12 +166,13 @@ async def test_commands_that_wait_go_on(address: str, root: Client) -> None:
             assert process.stdout is not None
             return process.stdout
 
-        await root.put("app/beat/first", "")
+        lease = await root.grant_lease(600)  # a key without one would be data
+        await root.put("app/beat/first", "", lease=lease)
         async with root.watch("app/beat/", prefix=True) as arrivals:
             listener, waiter = await start("elect", "app/beat", "--listen"), await start("lock", "app/beat")
             key = (await arrivals.next()).item.raw_key
         async for change in changes(root):
-            await root.put("app/beat/first", change)
+            await root.put("app/beat/first", change, lease=lease)
             await listener.readuntil(change.encode())
         await root.delete("app/beat/first")
         await waiter.readuntil(key)
