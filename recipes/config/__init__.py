@@ -19,7 +19,8 @@ Keys, below the client's namespace:
                                 together
 ``<key>@schema``                the JSON schema of a program's model, so that editors can check a document before
 ``<key>@refused/<instance>``    why an instance does not use the version in force; every change deletes them all
-``<key>@refused/@last-good``    the version that they use instead, for processes that start meanwhile
+``<key>@refused/@last-good``    the version that they use instead, for processes that start meanwhile; every
+                                process that may report a refusal can write it
 ==============================  ========================================================================================
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a

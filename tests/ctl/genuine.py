@@ -366,6 +366,8 @@ class Twin:
         # Go's text format has one space or two between fields, as each build of a program likes.
         text = re.sub(r"(?m)^(memberID:\S+) +(alarm:\w+) ?$", r"\1 \2", text)
         text = re.sub(r'(?<=ETCD_INITIAL_CLUSTER=")[^"]*', lambda found: ",".join(sorted(found[0].split(","))), text)
+        if "timetolive" in step.arguments:  # what is left of a lease depends on how long the steps before took
+            text = re.sub(r'(remaining\(|"ttl":|"TTL" : )\d+', r"\1<SECONDS>", text)
         if step.unordered:
             text = "\n".join(sorted(text.split("\n")))
         errors = [

@@ -95,12 +95,13 @@ async def test_a_command_waits_on_after_resets(node: NodeProcess, proxy: Proxy, 
 
 async def test_a_listener_goes_on_when_its_revision_was_compacted_meanwhile(node: NodeProcess, proxy: Proxy) -> None:
     async with Client(node.endpoint, timeout=SECONDS) as kv, asyncio.timeout(SECONDS):
-        await kv.put("boss/1", "old")
+        lease = await kv.grant_lease(600)  # a key without one would be data
+        await kv.put("boss/1", "old", lease=lease)
         said = await proxy.kvctl("elect", "boss", "--listen")
         await proxy.await_stream()
         await kv.put("other", "")
         await kv.compact((await kv.put("other", "")).revision)
         proxy.reset_streams(INTERNAL_ERROR)
         await proxy.await_stream()
-        await kv.put("boss/1", "new")
+        await kv.put("boss/1", "new", lease=lease)
         assert await said.readuntil(b"new") == b"boss/1\nold\nboss/1\nnew"
