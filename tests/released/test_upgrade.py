@@ -23,6 +23,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 UPGRADED = f"enabled capabilities for version {cluster_version_of(PEER_VERSION)}"
 
+REFUSED = re.compile("agreed on 3.7.0|this version reads up to|a newer one wrote it")
+"""What stops an older release, whichever it meets first: the other members, a snapshot or a log entry of format 4."""
+
 
 def cluster_version(member: MemberProcess) -> str:
     with urllib.request.urlopen(f"{member.client_url}/version", timeout=10) as answer:
@@ -63,7 +66,7 @@ def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_mov
         third.stop()
         third.program = old
         third.start(wait=False)
-        until(lambda: "agreed on 3.7.0" in third.log_tail(), "no refusal")
+        until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
 @pytest.mark.parametrize("release", [SECOND, THIRD], ids=["0.2.0", "0.3.0"])
@@ -85,7 +88,7 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
         third.stop()
         third.program = old
         third.start(wait=False)
-        until(lambda: re.search("has agreed on|this version reads up to", third.log_tail()), third.log_tail)
+        until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
 def test_a_cluster_with_a_join_token_is_upgraded_from_the_third_release(tmp_path: Path) -> None:
