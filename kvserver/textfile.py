@@ -4,7 +4,8 @@ Editors and shells on Windows write a byte order mark, or UTF-16 (PowerShell's `
 zero bytes of UTF-16 without one, since no text has any: both are read. A legacy code page says nothing about itself and
 guessing one would change letters silently, so such a document is refused with the place and what to do.
 
-Used by the node for ``--config-file``, and by the recipes for configurations.
+Used by the node for ``--config-file``, and by the recipes for configurations. :func:`readable` is for the other
+direction: stored text on its way to a terminal or a page.
 """
 
 from __future__ import annotations
@@ -114,3 +115,27 @@ def _encoding_of(data: bytes) -> tuple[str, int]:
         case [False, True, *_]:
             return "utf-16-be", 0
     return "utf-8", 0
+
+
+def readable(text: str | bytes, *, keep: str = "") -> str:
+    r"""Return text that is safe to display: unprintable characters and bytes that are not UTF-8 become escapes.
+
+    Args:
+        text: A key, or other text from the store.
+        keep: Characters that are not escaped.
+
+    >>> readable(b"app/\xff\n"), readable("a\u202eb")
+    ('app/\\xff\\n', 'a\\u202eb')
+    """
+    if isinstance(text, bytes):
+        text = text.decode("utf-8", "surrogateescape")
+    if text.isprintable():
+        return text
+    return "".join(letter if letter.isprintable() or letter in keep else _escape(letter) for letter in text)
+
+
+def _escape(letter: str) -> str:
+    code = ord(letter)
+    if 0xDC80 <= code <= 0xDCFF:  # a byte that is not UTF-8, as surrogateescape keeps it
+        return f"\\x{code - 0xDC00:02x}"
+    return letter.encode("unicode_escape").decode()

@@ -23,7 +23,7 @@ from recipes._parts.mirror import Change, Mirror
 from recipes.balancing import Ejection, Outliers, RoundRobin, Strategy
 from recipes.client.client import Client
 from recipes.client.forking import tell_after_fork
-from recipes.client.keys import to_text
+from recipes.client.keys import to_bytes, to_text
 from recipes.errors import ClientError, NoInstanceError
 from recipes.formats import Format, Native, NoInstanceRecordError
 from recipes.instance import Instance, Status
@@ -88,7 +88,7 @@ class Discovery(Openable):
         wait: bool = True,
     ) -> None:
         self._format = format if format is not None else Native()
-        prefix = self._format.prefix(service).encode()
+        prefix = to_bytes(self._format.prefix(service))
         self.service = service
         self.invalid_records = 0
         self._strategy = strategy if strategy is not None else RoundRobin()

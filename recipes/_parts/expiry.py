@@ -25,6 +25,7 @@ from recipes._base.arguments import duration
 from recipes.client.client import Client
 from recipes.client.clock import now
 from recipes.client.core import Core
+from recipes.client.keys import to_bytes
 from recipes.client.txn import Put
 from recipes.client.types import LeaseLike
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -104,7 +105,7 @@ class SharedLease:
         """Return the first lease from the current slot on that lives long enough, and until when it may be used."""
         slot = int(time.time() // self._slot_seconds)
         while True:
-            digest = blake2b(f"{self._scope}{salt}{slot}".encode(), digest_size=8).digest()
+            digest = blake2b(to_bytes(f"{self._scope}{salt}{slot}"), digest_size=8).digest()
             lease_id = (int.from_bytes(digest, "big") >> 2) + 1
             asked_at = now()
             try:

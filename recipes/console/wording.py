@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from recipes.client.keys import to_text
+from kvserver.textfile import readable as readable
 from recipes.inventory.timeline import Span
 
 _SIZES = ("bytes", "kB", "MB", "GB", "TB")
@@ -82,32 +82,6 @@ def moment(when: datetime | float) -> str:
     """
     time = when if isinstance(when, datetime) else datetime.fromtimestamp(when, UTC)
     return time.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-
-
-def readable(text: str | bytes, *, keep: str = "") -> str:
-    r"""Return a key or another text from the store with everything visible.
-
-    What does not print is written as an escape, so no name can turn its neighbours round or pass for another one.
-
-    Args:
-        text: The text.
-        keep: Letters that stay as they are.
-
-    >>> readable(b"app/\xff\n"), readable("a\u202eb")
-    ('app/\\xff\\n', 'a\\u202eb')
-    """
-    if isinstance(text, bytes):
-        text = to_text(text)
-    if text.isprintable():
-        return text
-    return "".join(letter if letter.isprintable() or letter in keep else _escape(letter) for letter in text)
-
-
-def _escape(letter: str) -> str:
-    code = ord(letter)
-    if 0xDC80 <= code <= 0xDCFF:  # a byte that is no UTF-8, as to_text() keeps it
-        return f"\\x{code - 0xDC00:02x}"
-    return letter.encode("unicode_escape").decode()
 
 
 def when(span: Span | None, now: float) -> str:

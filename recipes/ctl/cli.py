@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
 from kvserver.inputs import InputTooLargeError
+from kvserver.textfile import readable
 from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
@@ -113,10 +114,14 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
             _load(command.run)(invocation)
         except InputTooLargeError as error:
             raise bad_args(str(error)) from None
+        except (UnicodeEncodeError, TypeError) as error:  # from protobuf and orjson; the text may be a password
+            if "surrogates not allowed" not in str(error):
+                raise
+            raise bad_args("an argument is not UTF-8: check its encoding; keys and values may be any bytes") from None
     except CommandError as error:
         stdout.flush()
         if error.text is not None:
-            _say(stderr, f"Error: {error.text}\n")
+            _say(stderr, readable(f"Error: {error.text}\n", keep="\n\t"))
         if invocation.missing_right and stderr.isatty():  # scripts read what etcdctl says, and nothing else
             _say(stderr, f"{invocation.missing_right}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from recipes.client.client import Client
+from recipes.client.keys import to_bytes
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.groupsubscriber.losses import lost_count
@@ -147,7 +148,7 @@ async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardP
 
 async def _dead(client: Client, keys: TopicKeys, group: str, first: bytes, end: bytes) -> int:
     """Return how many messages of a shard were put aside."""
-    messages = keys.messages.encode()
-    root = f"topics.dead/{keys.name}/{group}/".encode()
+    messages = to_bytes(keys.messages)
+    root = to_bytes(f"topics.dead/{keys.name}/{group}/")
     last = root + end.removeprefix(messages) if end.startswith(messages) else root[:-1] + b"0"
     return (await client.range(root + first.removeprefix(messages), range_end=last, count_only=True)).count

@@ -42,6 +42,7 @@ from recipes._parts.turn_rules import agree_on_size
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.in_time import closing, opening
+from recipes.client.keys import to_bytes
 from recipes.client.retry import BACKOFF_SECONDS_MAX, Retry
 from recipes.client.safe_writes import shielded
 from recipes.errors import (
@@ -162,7 +163,7 @@ class Partitioner(Openable):
         self._session = Session(client, ttl=ttl)
         self._mirror = Mirror(
             client,
-            f"{self._base}assignment".encode(),
+            to_bytes(f"{self._base}assignment"),
             on_change=self._assigned,
             on_failed=self._fail,
             single=True,
@@ -352,7 +353,7 @@ class Partitioner(Openable):
         session = self._session = Session(self._client, ttl=self._ttl)
         await session.open()
         await agree_on_size(
-            self._client, f"{self._base}count".encode(), self.partitions, f"group {self.name!r} of partitions"
+            self._client, to_bytes(f"{self._base}count"), self.partitions, f"group {self.name!r} of partitions"
         )
         # Repeating this after an unknown outcome is right: it writes what is meant to be there now.
         result = await self._client.put(f"{self._base}members/{self.member}", "", lease=session)

@@ -23,6 +23,7 @@ from types import MappingProxyType
 
 from recipes._parts.mirror import Mirror
 from recipes.client.client import Client
+from recipes.client.keys import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision, Put
 from recipes.election import Election, Leadership
@@ -170,7 +171,7 @@ class Dealer:
     async def _on_changes(self, delay: float, act: Callable[[list[str]], Awaitable[None]]) -> None:
         """Call ``act(members)`` some time after the beginning, and after a member comes or goes."""
         changed = asyncio.Event()
-        prefix = f"{self._base}members/".encode()
+        prefix = to_bytes(f"{self._base}members/")
         cut = len(self._client.namespace) + len(prefix)
         members = Mirror(
             self._client, prefix, on_change=lambda _: changed.set(), on_failed=self._on_failed, resumes=False

@@ -36,6 +36,7 @@ from kvserver.proto import kv_pb2
 from recipes._parts.expiry import Expiry
 from recipes.client.client import Client
 from recipes.client.clock import SessionState
+from recipes.client.keys import to_bytes
 from recipes.client.servertime import servers_now
 from recipes.client.txn import Compare, CreateRevision
 from recipes.client.types import KeyValue
@@ -252,8 +253,8 @@ class Arrivals(WatchSink):
 
     def __init__(self, client: Client, base: str) -> None:
         self._client = client
-        self._start = client.namespace + f"{base}claims/".encode()
-        self._end = client.namespace + f"{base}ready0".encode()  # "0" comes after "/": the parts up to ready/
+        self._start = client.namespace + to_bytes(f"{base}claims/")
+        self._end = client.namespace + to_bytes(f"{base}ready0")  # "0" comes after "/": the parts up to ready/
         self._cut = len(client.namespace) + len(base)
         self._subscription: Subscription | None = None
         self.changed = asyncio.Event()

@@ -9,12 +9,14 @@ import sys
 
 import pytest
 
+from kvserver.proto import auth_pb2, rpc_pb2
 from recipes.ctl.cli import main
 from recipes.ctl.core import gotext
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.exits import CommandError
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.gotext import quote, unquote
+from recipes.ctl.core.printers.simple import SimplePrinter
 from recipes.ctl.core.scanning import scan_comparison, split_words
 from recipes.ctl.core.transport import CallError, Target
 from recipes.ctl.etcdctl.txn import parse_compare, parse_operation
@@ -223,3 +225,24 @@ def test_output_into_a_closed_pipe_ends_quietly() -> None:
     command = f"{sys.executable} -m recipes.ctl help | true"
     done = subprocess.run(["bash", "-c", command], capture_output=True, env=CLEAN_ENVIRON, check=True)
     assert done.stderr == b""
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_lists_escape_names_always_and_keys_on_a_terminal(is_terminal: bool) -> None:
+    out = io.BytesIO()
+    out.isatty = lambda: is_terminal
+    printer, name, key = SimplePrinter(out, False), "a\x1b", b"k\x07"
+    printer.member_list(rpc_pb2.MemberListResponse(members=[rpc_pb2.Member(name=name)]))
+    printer.user_list(rpc_pb2.AuthUserListResponse(users=[name]))
+    printer.user_get(name, rpc_pb2.AuthUserGetResponse(roles=[name]))
+    printer.role_list(rpc_pb2.AuthRoleListResponse(roles=[name]))
+    permissions = [auth_pb2.Permission(key=key), auth_pb2.Permission(key=key, range_end=b"z")]
+    printer.role_get(name, rpc_pb2.AuthRoleGetResponse(perm=permissions))
+    printer.lease_time_to_live(rpc_pb2.LeaseTimeToLiveResponse(keys=[key]), True)
+    assert out.getvalue().count(rb"a\x1b") == 6
+    assert out.getvalue().count(rb"k\x07" if is_terminal else key) == 3
+
+
+def test_an_argument_that_must_be_utf8_is_rejected_without_echo() -> None:
+    code, _, error = run("user", "add", "ada:secret\udcff", "--endpoints", NOBODY)
+    assert (code, "not UTF-8" in error, "secret" in error) == (128, True, False)

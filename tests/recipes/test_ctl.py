@@ -13,6 +13,7 @@ import pytest
 from recipes import Client, ConfigStore, Cron, Election, HotConfig, Lock, Once, Queue, Registry, Topic, Work
 from recipes._base.arguments import default_owner
 from recipes.ctl.cli import main
+from recipes.groupsubscriber.progress import ShardProgress
 from tests.support.processes import refusing_port
 
 pytestmark = pytest.mark.asyncio
@@ -278,3 +279,36 @@ async def test_topics_retry(kv: Client, kvctl: Kvctl) -> None:
     assert await kvctl("topics", "retry", "orders", "billing") == "orders, billing: 1 given back\n"
     assert "needs the names" in await kvctl("topics", "retry", "orders", code=128)
     assert "needs the names" in await kvctl("topics", "dead", code=128)
+
+
+async def test_listings_escape_control_characters_and_bytes_that_are_not_utf8(kv: Client, kvctl: Kvctl) -> None:
+    name, text, shown = "caf\udce9", "\x1b[2Jé\nnext", r"\x1b[2Jé\nnext"
+    queue = Queue(kv, name, max_tries=1)
+    await queue.put(text)
+    async with queue.consumer(ttl=600) as jobs:
+        await (await jobs.claim(timeout=SECONDS)).nack(text)
+    await Topic(kv, name).publish(text)
+    await kv.put(f"topics.groups/{name}/{name}/shards/0", ShardProgress(0).encode())
+    await kv.put(f"services/{name}/{name}", json.dumps({"address": "a:1", "metadata": {text: text}}))
+    await ConfigStore(kv, name).publish("{}", why=text)
+    async with Once(kv, name) as once:
+        once.set_result(text)
+    async with Lock(kv, name, ttl=600, owner=text):
+        for command in ("queue", "topics", "services", "once", "locks", "elections"):
+            assert r"caf\xe9" in await kvctl(command)
+            assert r"caf\xe9" in json.loads(await kvctl(command, "-w", "json"))[0].values()
+            json.loads(await kvctl(command, name, "-w", "json"))
+        for words in (["queue"], ["services"], ["once"], ["locks"], ["config", "history"]):
+            _, row = (await kvctl(*words, name)).splitlines()
+            assert shown in row
+            lines = (await kvctl(*words, name, "-w", "table")).splitlines()
+            assert shown in lines[3]
+            assert len(set(map(len, lines))) == 1
+    lease = await kv.grant_lease(600)
+    await kv.put(f"{name}/{lease:x}", text, lease=lease)
+    assert shown in await kvctl("locks", "release", name)
+    await kv.revoke_lease(lease)
+    assert json.loads(await kvctl("queue", name, "-w", "json"))[0]["value"] == text
+    assert await kvctl("topics", "dead", name, name, "-w", "json") == "[]\n"
+    assert r"nobody holds caf\xe9" in await kvctl("locks", "release", name, code=1)
+    assert "not UTF-8" in await kvctl("config", "publish", "c", "--why", name, stdin="{}", code=128)

@@ -7,7 +7,7 @@ from typing import TypeVar, cast
 
 from kvserver.errors import Code
 from kvserver.inputs import InputTooLargeError, read_file, read_stream
-from kvserver.textfile import decode_text
+from kvserver.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.document import DocumentFormat, format_of
@@ -67,7 +67,7 @@ def diff(invocation: Invocation) -> None:
     if invocation.printer().name == "json":
         show(invocation, [{"diff": difference}], ("diff",))
     elif difference:
-        invocation.line(difference)
+        invocation.line(readable(difference, keep="\n\t"))
 
 
 def publish(invocation: Invocation) -> None:

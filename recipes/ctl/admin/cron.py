@@ -39,8 +39,8 @@ def delete(invocation: Invocation) -> None:
 
 
 def _last_line(output: str) -> str:
-    """Return the last line as a table can show it: short, and without a terminal's control characters."""
-    line = "".join(letter if letter.isprintable() else " " for letter in output.rstrip().rpartition("\n")[2])
+    """Return the last line, shortened for a table."""
+    line = output.rstrip().rpartition("\n")[2]
     return line if len(line) <= OUTPUT_WIDTH else f"{line[:OUTPUT_WIDTH]}..."
 
 

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 
-import orjson
-
 from recipes.client.client import Client
-from recipes.ctl.core.application import connected
+from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
 
@@ -25,7 +23,7 @@ def run_delete(
 def print_deleted(invocation: Invocation, what: str, count: int) -> None:
     """Print the result of a delete command."""
     if invocation.printer().name == "json":
-        invocation.line(orjson.dumps({"deleted": count}))
+        print_json(invocation, {"deleted": count})
     elif count:
         invocation.line(f"{what} deleted: {count} {'key' if count == 1 else 'keys'} removed")
     else:

@@ -5,6 +5,7 @@ What tells a lock from an election is only what people call it, so each command 
 
 from __future__ import annotations
 
+from kvserver.textfile import readable
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import Json
@@ -42,7 +43,7 @@ def release(invocation: Invocation) -> None:
             hint = f"below it are {', '.join(found)}" if found else "see kvctl locks, and --namespace"
             raise CommandError(EXIT_ERROR, f"nobody holds {name}; {hint}")
         holder = found[name][0]
-        invocation.line(f"{name} is held by {holder.value or holder.key} (token {holder.token})")
+        invocation.line(readable(f"{name} is held by {holder.value or holder.key} (token {holder.token})"))
         invocation.stdout.flush()
         wanted = token or holder.token
         if not (await client.txn(when=[CreateRevision(holder.key) == wanted], then=[Delete(holder.key)])).succeeded:

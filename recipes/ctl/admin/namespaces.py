@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from kvserver.textfile import readable
 from recipes.client.client import Client
 from recipes.client.keys import to_text
-from recipes.console.wording import many, readable
+from recipes.console.wording import many
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError

@@ -6,11 +6,13 @@ These commands use the recipes themselves, so that what they show and do is what
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TypeVar
 
 import orjson
 
+from kvserver.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
@@ -19,6 +21,8 @@ from recipes.ctl.core.settings import credentials_of, tls_context
 from recipes.errors import RecipeError
 
 T = TypeVar("T")
+
+_SURROGATES = re.compile("[\ud800-\udfff]+")
 
 
 def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, None, T]]) -> T:
@@ -47,12 +51,14 @@ def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, N
         return asyncio.run(run())
     except (RecipeError, LookupError) as error:
         raise CommandError(EXIT_ERROR, str(error.args[0] if isinstance(error, LookupError) else error)) from None
+    except UnicodeEncodeError:
+        raise  # reported by the entry point
     except ValueError as error:
         raise bad_args(str(error)) from None
 
 
 def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns: Sequence[str]) -> None:
-    """Print records: as JSON, as a table, or as aligned columns.
+    """Print records: as JSON, as a table, or as aligned columns. The last two escape unprintable characters.
 
     Args:
         invocation: Says how.
@@ -64,9 +70,9 @@ def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns:
     """
     printer = invocation.printer()
     if printer.name == "json":
-        invocation.line(orjson.dumps(list(records)))
+        print_json(invocation, records)
         return
-    lines = [[_cell(record[column]) for column in columns] for record in records]
+    lines = [[readable(_cell(record[column])) for column in columns] for record in records]
     if printer.name == "table":
         from recipes.ctl.core.printers.table import TablePrinter
 
@@ -81,6 +87,11 @@ def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns:
         invocation.line("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
+def print_json(invocation: Invocation, value: object) -> None:
+    r"""Print a line of JSON. Its strings must be Unicode, so a byte that is not UTF-8 becomes text such as ``\xff``."""
+    invocation.line(orjson.dumps(_unicode(value)))
+
+
 def one_name(invocation: Invocation, what: str) -> str | None:
     """Return the only argument, None when there is none.
 
@@ -90,6 +101,14 @@ def one_name(invocation: Invocation, what: str) -> str | None:
     if len(invocation.words) > 1:
         raise bad_args(f"{invocation.command.name} takes one {what} at most, not {len(invocation.words)}")
     return invocation.words[0] if invocation.words else None
+
+
+def _unicode(value: object) -> object:
+    if isinstance(value, str):
+        return _SURROGATES.sub(lambda found: readable(found[0]), value)
+    if isinstance(value, Mapping):
+        return {_unicode(name): _unicode(inner) for name, inner in value.items()}
+    return list(map(_unicode, value)) if isinstance(value, list | tuple) else value
 
 
 def _cell(value: Json) -> str:

@@ -252,6 +252,8 @@ def json_string(text: str) -> str:
             parts.append({"\n": "\\n", "\r": "\\r", "\t": "\\t"}[character])
         elif code < 0x20 or character in "<>&\u2028\u2029":
             parts.append(f"\\u{code:04x}")
+        elif 0xD800 <= code <= 0xDFFF:  # a byte that is not UTF-8
+            parts.append("\\ufffd")
         else:
             parts.append(character)
     return '"' + "".join(parts) + '"'

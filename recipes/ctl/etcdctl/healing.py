@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
+from kvserver.textfile import readable
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
@@ -53,14 +54,14 @@ def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) 
         printer.table([*MEMBER_HEADER, "Role"], rows)
     else:
         for row in rows:
-            invocation.line(", ".join(row))
+            invocation.line(readable(", ".join(row)))
     print_waiting(invocation, report)
 
 
 def print_waiting(invocation: Invocation, report: ReportResponse) -> None:
     """Print what the cluster waits for, on standard error: scripts expect one line a member."""
     for reason in report.waiting:
-        invocation.complain(f"Waiting: {reason}")
+        invocation.complain(f"Waiting: {readable(reason)}")
 
 
 def _role(member: rpc_pb2.Member, report: ReportResponse) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvserver.inputs import read_line
 from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.textfile import readable
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.auth import call
@@ -51,7 +52,7 @@ def get(invocation: Invocation) -> None:
     if not invocation.flags.on("detail"):
         invocation.printer().user_get(name, response)
         return
-    invocation.line(f"User: {name}")
+    invocation.line(f"User: {readable(name)}")
     for role in response.roles:
         invocation.line("")
         request = rpc_pb2.AuthRoleGetRequest(role=role)

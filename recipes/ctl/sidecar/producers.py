@@ -5,11 +5,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Awaitable, Callable
 
-import orjson
-
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
-from recipes.ctl.core.application import connected
+from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.arguments import seconds_of
 from recipes.ctl.core.exits import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -79,4 +77,7 @@ def _send_and_print(invocation: Invocation, field: str, send: Callable[[Client],
             ) from None
 
     result = connected(invocation, attempt)
-    invocation.line(orjson.dumps({field: result}) if invocation.printer().name == "json" else str(result))
+    if invocation.printer().name == "json":
+        print_json(invocation, {field: result})
+    else:
+        invocation.line(str(result))

@@ -1,4 +1,7 @@
-"""``-w simple``: lines for people and for scripts; keys and values are printed as they are, or in ``\\x`` notation."""
+"""``-w simple``: lines for people and for scripts; keys and values are printed as they are, or in ``\\x`` notation.
+
+Lists of members, users and roles escape unprintable characters. Keys within a list do so only on a terminal.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from collections.abc import Sequence
 
 from kvserver.proto import auth_pb2, kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from kvserver.textfile import readable
 from recipes.ctl.core.gotext import format_duration
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
 from recipes.ctl.core.printers.rows import file_status_row, hash_rows, member_rows, status_rows, truth
@@ -24,6 +28,9 @@ class SimplePrinter(Printer):
 
     def _shown(self, value: bytes) -> str | bytes:
         return "".join(f"\\x{byte:02x}" for byte in value) if self.hex_output else value
+
+    def _listed(self, keys: bytes) -> bytes:
+        return readable(keys).encode() if self._stdout.isatty() else keys
 
     def get(self, response: rpc_pb2.RangeResponse) -> None:
         for pair in response.kvs:
@@ -75,7 +82,7 @@ class SimplePrinter(Printer):
             return
         text = f"lease {response.ID:016x} granted with TTL({response.grantedTTL}s), remaining({response.TTL}s)"
         shown = b", attached keys([" + b" ".join(response.keys) + b"])" if keys else b""
-        self.write(text.encode() + shown)
+        self.write(text.encode() + self._listed(shown))
 
     def leases(self, response: rpc_pb2.LeaseLeasesResponse) -> None:
         self.write(f"found {len(response.leases)} leases")
@@ -93,7 +100,7 @@ class SimplePrinter(Printer):
 
     def member_list(self, response: rpc_pb2.MemberListResponse) -> None:
         for row in member_rows(response):
-            self.write(", ".join(row))
+            self.write(readable(", ".join(row)))
 
     def member_add(self, response: rpc_pb2.MemberAddResponse) -> None:
         learner = " as learner" if response.member.isLearner else ""
@@ -122,7 +129,7 @@ class SimplePrinter(Printer):
 
     def endpoint_status(self, statuses: Statuses) -> None:
         for row in status_rows(statuses):
-            self.write(", ".join(row))
+            self.write(readable(", ".join(row)))
 
     def endpoint_hash_kv(self, hashes: Hashes) -> None:
         for row in hash_rows(hashes):
@@ -142,12 +149,12 @@ class SimplePrinter(Printer):
         self.write(f"User {user} created")
 
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
-        self.write(f"User: {user}")
-        self.write("Roles:" + "".join(f" {role}" for role in response.roles))
+        self.write(f"User: {readable(user)}")
+        self.write("Roles:" + "".join(f" {readable(role)}" for role in response.roles))
 
     def user_list(self, response: rpc_pb2.AuthUserListResponse) -> None:
         for user in response.users:
-            self.write(user)
+            self.write(readable(user))
 
     def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
         self.write(f"User {user} deleted")
@@ -165,7 +172,7 @@ class SimplePrinter(Printer):
         self.write(f"Role {role} created")
 
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
-        self.write(f"Role {role}")
+        self.write(f"Role {readable(role)}")
         for title, kinds in (
             ("KV Read:", (auth_pb2.Permission.READ, auth_pb2.Permission.READWRITE)),
             ("KV Write:", (auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)),
@@ -178,16 +185,16 @@ class SimplePrinter(Printer):
     def _permission(self, permission: auth_pb2.Permission) -> None:
         key, end = permission.key, permission.range_end
         if not end:
-            self.write(b"\t" + key)
+            self.write(b"\t" + self._listed(key))
             return
-        shown = b"\t[" + key + b", " + (end + b")" if end != b"\0" else b"<open ended>")
+        shown = b"[" + key + b", " + (end + b")" if end != b"\0" else b"<open ended>")
         if prefix_end(key) == end and key:
             shown += b" (prefix " + key + b")"
-        self.write(shown)
+        self.write(b"\t" + self._listed(shown))
 
     def role_list(self, response: rpc_pb2.AuthRoleListResponse) -> None:
         for role in response.roles:
-            self.write(role)
+            self.write(readable(role))
 
     def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
         self.write(f"Role {role} deleted")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvserver.proto import rpc_pb2
+from kvserver.textfile import readable
 from recipes.ctl.core.printers import rows
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
 
@@ -15,7 +16,8 @@ class TablePrinter(Printer):
     name = "table"
 
     def table(self, header: list[str], lines: rows.Rows) -> None:
-        """Draw a table."""
+        """Draw a table, with unprintable characters escaped."""
+        lines = [list(map(readable, line)) for line in lines]
         titles = [title.upper() for title in header]
         widths = [max(map(len, column)) for column in zip(titles, *lines, strict=True)]
 
