@@ -33,6 +33,7 @@ from kvserver.cluster.restoring import Beginning, beginning_of
 from kvserver.cluster.tokens import JoinToken, Verifier
 from kvserver.config import Config
 from kvserver.config.joining import founders_expected
+from kvserver.config.options import DEFAULT_NAME
 from kvserver.errors import Code, ConfigError, KvError
 from kvserver.runtime import Clock, Rng
 from kvserver.web.listener import Listener
@@ -233,6 +234,8 @@ class Arrival:
         config, home = self._config, self._home
         if terms["plain_peers"] and not config.has_own_peer_certificate:
             machine = replace(machine, peer_urls=addresses.with_scheme(machine.peer_urls, secure=False))
+        if config.name == DEFAULT_NAME and (former := terms.get("names", {}).get(machine.peer_urls[0])):
+            machine = replace(machine, name=former)  # a member that has moved away may be named after this address
         needs_certificates = not (terms["plain_peers"] or config.has_own_peer_certificate)
         has_client_side = config.cert_file or config.auto_tls or addresses.are_plain(config.listen_client_urls)
         if not (needs_certificates or has_client_side or terms["plain_clients"]):

@@ -3,6 +3,7 @@
 - Every newcomer is a *spare*: a learner. It is *ready* once it has kept up for a while.
 - A silent voter is removed only for a ready spare, which is promoted next. The other order would make four voters that
   need three.
+- A machine with the name or a peer URL of a silent voter is its *namesake*: the same machine with a new disk.
 - An even number of voters gets one more, which leaves the quorum as it is. An odd number grows only with two ready
   spares, and shrinks only on an operator's order.
 - A member that has just stopped still looks well. So a change that relies on the others follows a *roll call*: an empty
@@ -108,6 +109,15 @@ def _count_voters(membership: Membership) -> int:
     return sum(not member.is_learner for member in membership.members())
 
 
+def _is_same_machine(one: Member, other: Member | Applicant) -> bool:
+    """Return whether name or address match. Either may differ after a disk loss: names default to the address."""
+    return bool(one.name and one.name == other.name) or not set(one.peer_urls).isdisjoint(other.peer_urls)
+
+
+def _succeeds_any(spare: Member, voters: Iterable[Member]) -> bool:
+    return any(_is_same_machine(spare, voter) for voter in voters)
+
+
 class HealingPolicy:
     """The decisions of one member, which makes them while it leads. Each question follows an :meth:`observe`.
 
@@ -182,12 +192,7 @@ class HealingPolicy:
             return None
         if not self._may_decide:
             raise KvError("kvserver: the leader has another change to finish first", Code.UNAVAILABLE)
-        rivals = [
-            member
-            for member in self._voters + self._spares
-            if member is not known
-            and (member.name == applicant.name or not set(member.peer_urls).isdisjoint(applicant.peer_urls))
-        ]
+        rivals = [one for one in self._voters + self._spares if one is not known and _is_same_machine(one, applicant)]
         for rival in rivals:
             self._check_is_gone(rival, applicant)
         if spare := next((rival for rival in rivals if rival.is_learner), None):
@@ -282,8 +287,7 @@ class HealingPolicy:
         grows = count < wanted_size(self._membership) and len(ready) >= 2
         if not ready or not (count % 2 == 0 or (grows and self._count_well(self._voters) == count)):
             return None
-        names = {voter.name for voter in self._voters}
-        spare = min(ready, key=lambda one: (one.member_id != self._successor, one.name in names))
+        spare = min(ready, key=lambda one: (one.member_id != self._successor, _succeeds_any(one, self._voters)))
         words = f"promoted {_named(spare)}: there are {count + 1} voters now"
         return MemberDecision(DecisionKind.PROMOTE, promotion(spare.member_id), words)
 
@@ -323,7 +327,8 @@ class HealingPolicy:
         """Return what the cluster waits for, as its leader sees it: sentences that stay the same while it does."""
         reasons = [f"{_named(voter)} is silent: {self._prospect(voter)}" for voter in self._silent(self._voters)]
         for voter in self._voters:
-            if self._is_well(voter) and (twin := self._namesake(voter)) and twin.is_learner:
+            twin = self._namesake(voter)
+            if self._is_well(voter) and twin and twin.is_learner and twin.name == voter.name:
                 places = " and ".join(",".join(one.peer_urls) for one in (voter, twin))
                 reasons.append(f"two machines run as {voter.name}, at {places}: stop one, or give it another --name")
         count, size = len(self._voters), wanted_size(self._membership)
@@ -337,6 +342,11 @@ class HealingPolicy:
             lacking = size - count - len(self._spares) + len(self._silent(self._spares))
             need = f"start {lacking} more with --join" if lacking > 0 else "spares are promoted when all have kept up"
             reasons.append(f"{count} of {size} machines vote: {need}")
+        elif count == 1 and (spares := sum(self.contacts.is_present(one.member_id) for one in self._spares)) >= 2:
+            reasons.append(
+                f"{spares + 1} machines run and only one votes, so its failure stops the cluster: run 'kvctl cluster "
+                "resize 3', or stop the spares"
+            )
         return reasons
 
     def _prospect(self, voter: Member) -> str:
@@ -344,7 +354,7 @@ class HealingPolicy:
         times = self._times
         namesake = self._namesake(voter)
         if namesake and namesake.is_learner:
-            return f"the new {voter.name} takes its place when it has kept up for {times.well_seconds:g} s"
+            return f"the new {namesake.name} takes its place when it has kept up for {times.well_seconds:g} s"
         if not times.replace_after_seconds:
             return "start it again, if need be on an empty disk; with --replace-after=0 no spare takes its place"
         if self._silent(self._spares) == self._spares:
@@ -363,9 +373,9 @@ class HealingPolicy:
         own = self._membership.get(self._raft.id)
         if not (own and own.is_learner and self._membership.settings):
             return False
-        voters = [member.name for member in self._membership.members() if not member.is_learner]
+        voters = [member for member in self._membership.members() if not member.is_learner]
         is_growing = self._can_grow() and self._now - self._could_not_grow_at < 3 * self._times.well_seconds
-        return own.name in voters or len(voters) % 2 == 0 or is_growing
+        return _succeeds_any(own, voters) or len(voters) % 2 == 0 or is_growing
 
     def _can_grow(self) -> bool:
         """Return whether two more voters are wanted, and there are spares for them."""
@@ -397,9 +407,9 @@ class HealingPolicy:
         return 2 * self._count_well(remaining) > len(remaining)
 
     def _namesake(self, voter: Member) -> Member | None:
-        """Return the member that runs under the name of a silent voter: the same machine with a new disk."""
-        same = (member for member in self._spares + self._voters if member.name == voter.name and member is not voter)
-        return next((member for member in same if member.name and not self.contacts.is_silent(member.member_id)), None)
+        """Return the member that runs under the name or at a peer URL of a silent voter."""
+        same = (one for one in self._spares + self._voters if one is not voter and _is_same_machine(one, voter))
+        return next((member for member in same if not self.contacts.is_silent(member.member_id)), None)
 
     def _noted(self) -> list[int]:
         return [int(text, 16) for text in self._membership.settings.get(REPLACED, "").split()]

@@ -147,6 +147,7 @@ class Registrar:
             "id": machine.id,
             "standing": Standing(machine, promise=self._home.record.promise, cluster_id=cluster_id),
             "caller": host,
+            "names": {url: one.name for one in engine.machine.membership.members() for url in one.peer_urls},
             "has_majority": bool(engine.raft.leader_id),
             "plain_peers": are_plain(machine.peer_urls),
             "plain_clients": are_plain(config.listen_client_urls),

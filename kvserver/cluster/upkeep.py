@@ -122,8 +122,9 @@ class Upkeep:
             return await self._report_back() if self.given.join else set()
         if not self.engine.background_tasks.is_published:
             return set()  # it is catching up: its settings may be older than its files
-        if self.ledger.has_begun:
-            await self._keep_record()
+        if not self.ledger.has_begun:
+            return set()  # a new cluster has not stored its first token yet
+        await self._keep_record()
         if self.ledger.authorities():
             await self._keep_certificates()
         return {self._token_trouble(), self._revocation_trouble()} - {""}

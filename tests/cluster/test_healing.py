@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -120,8 +122,9 @@ def test_an_empty_machine_takes_the_place_of_its_former_self(tended: Tended, cap
     assert isinstance(tended.apply(Applicant(old, new.name, new.peer_urls)), errors.MemberNotFoundError)
 
 
-def test_a_successor_is_not_ready_before_it_votes_and_other_spares_are(tended: Tended) -> None:
-    new = tended.namesake()
+@pytest.mark.parametrize("differs", [{}, {"name": "another"}, {"peer_urls": ("http://127.0.0.1:9",)}], ids=str)
+def test_a_successor_is_not_ready_before_it_votes_and_other_spares_are(tended: Tended, differs: dict[str, Any]) -> None:
+    new = replace(tended.namesake(), **differs)
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
     successor, other = tended.join(new), tended.join(spare(4))
@@ -129,6 +132,7 @@ def test_a_successor_is_not_ready_before_it_votes_and_other_spares_are(tended: T
     assert (successor.service.is_successor, other.service.is_successor) == (True, False)
     tended.wait(3)
     assert (successor.service.is_successor, other.service.is_successor) == (False, False)
+    assert tended.voters == {1, 2, 3, 9} - {tended.victim.member_id}
 
 
 def test_a_spare_is_not_ready_while_a_removed_voter_has_left_a_gap(tended: Tended) -> None:
@@ -171,6 +175,23 @@ def test_a_fourth_voter_is_told(tended: Tended) -> None:
     assert tended.report().waiting == [
         "4 machines vote, an even number: run 'kvctl cluster resize 3', or start a spare"
     ]
+
+
+def test_a_single_voter_beside_two_running_spares_is_reported(tended: Tended) -> None:
+    tended.leader.engine.transfer_leadership(1, lambda result: None)
+    tended.wait(12)
+    tended.leader = tended.follower = tended.cluster.members[1]
+    tended.resize(1)
+    tended.join(spare(4))
+    tended.wait(3)
+    assert (tended.voters, tended.report().waiting) == ({1}, [])
+    tended.join(spare(5))
+    tended.wait(1)
+    [reason] = tended.report().waiting
+    assert "3 machines run and only one votes" in reason
+    tended.cluster.isolate(5)
+    tended.wait(3)
+    assert not tended.report().waiting
 
 
 def test_a_voter_that_returns_beside_its_successor_is_told(tended: Tended) -> None:

@@ -132,7 +132,7 @@ class Judge:
         demand(
             story.loading.get(voter.member_id) != (leader.id, leader.raft.term), "replaced while it loads a snapshot"
         )
-        if sum(one.name == voter.name for one in members) > 1:
+        if sum(one.name == voter.name or one.peer_urls == voter.peer_urls for one in members) > 1:
             story.count("replace by namesake")
             self._for_strangers.discard(voter.member_id)
             needed = story.times.namesake_seconds
