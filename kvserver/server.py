@@ -216,7 +216,7 @@ class Server:
             )
             engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
             if self._attendant is not None:
-                self._attendant.attend(config, engine, metrics, runner.end_removed)
+                self._attendant.attend(config, engine, network, metrics, runner.end_removed)
             else:
                 machine.settings_listeners.append(self._attend_if_wanted)
                 self._attend_if_wanted()
@@ -396,7 +396,9 @@ class Server:
         if engine.machine.membership.settings or (is_asked and (self.config.data_path / CLUSTER_FOLDER).exists()):
             config = self.config.with_bound_peers(self._network.urls)
             try:
-                self._load_attendant().attend(config, engine, self._web.metrics, self._runner.end_removed)
+                self._load_attendant().attend(
+                    config, engine, self._network, self._web.metrics, self._runner.end_removed
+                )
             except (StartupError, OSError):
                 log.exception("this member no longer looks after its cluster; restart it")
 

@@ -14,6 +14,7 @@ from kvserver.config.joining import PEER_PORT, join_url
 from kvserver.config.options import DEFAULT_NAME, DEFAULT_PEER_URL
 from kvserver.errors import ConfigError
 from kvserver.flags import address_of
+from kvserver.security.cert_directory import LOCAL_HOSTS
 
 _WILDCARDS = ("0.0.0.0", "::")
 
@@ -36,6 +37,15 @@ def with_scheme(urls: Iterable[str], *, secure: bool) -> tuple[str, ...]:
 def are_plain(urls: Iterable[str]) -> bool:
     """Return whether none of the URLs is encrypted."""
     return not any(address_of(url).secure for url in urls)
+
+
+def is_local_only(peer_urls: Iterable[str], join: Iterable[str]) -> bool:
+    """Return whether a member is advertised on loopback alone, although ``--join`` lists other hosts."""
+
+    def are_local(urls: Iterable[str]) -> bool:
+        return all(address_of(url).host in LOCAL_HOSTS for url in urls)
+
+    return are_local(peer_urls) and not are_local(map(join_url, join))
 
 
 def given_peer_urls(config: Config) -> tuple[str, ...]:

@@ -41,7 +41,7 @@ from kvserver.web.listener import Listener
 log = logging.getLogger(__name__)
 
 
-async def _ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
+async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
     """Return how the machines stand that answer, by URL, and why the others do not."""
     failures = []
 
@@ -178,11 +178,11 @@ class Arrival:
 
     async def _ask(self, urls: Sequence[str], beginning: Beginning) -> dict[str, Json]:
         """Return the answers by URL; if no member is among them, also those of members that this machine knew."""
-        answers, self._failures = await _ask_standings(urls, self._token)
+        answers, self._failures = await ask_standings(urls, self._token)
         if not (beginning.is_restore or any(map(_is_member, answers.values()))):
             # The cluster that removed this machine may live on without any machine of --join.
             former = [url for url in self._home.former_others(self._config.join) if url not in urls]
-            others, _ = await _ask_standings(former, self._token)
+            others, _ = await ask_standings(former, self._token)
             answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
         return answers
 

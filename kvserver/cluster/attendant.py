@@ -24,10 +24,11 @@ from kvserver.duties import begin_duty
 from kvserver.errors import ConfigError, KvError
 from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
-from kvserver.node.start.data_dir import has_log
+from kvserver.node.start.data_dir import has_empty_log, has_log
 from kvserver.node.start.force_new_cluster import FORCED
 from kvserver.node.start.founding import Identity
 from kvserver.node.start.pairing import Pairing
+from kvserver.peer import Network
 from kvserver.runtime import Clock, Rng
 from kvserver.storage import Lock, OsFileSystem
 
@@ -69,7 +70,8 @@ class Attendant:
         self._lock = home.lock()
         home.load()
         if was_removed or home.record.is_removed:
-            home.put_aside(given.wal_path)
+            # After an interrupted attempt, parts of the log may have been moved already.
+            home.put_aside(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
         is_new = not has_log(fs, given.wal_path)
         if is_new:
             Pairing(fs, given.data_path, given.wal_path).check_without_log()
@@ -92,6 +94,12 @@ class Attendant:
                     "DIR' here, with a folder from 'kvserver cert save' or a former voter's replaced-<id>/cluster"
                 )
         config = addresses.member_config(given, home)
+        if addresses.is_local_only(config.initial_advertise_peer_urls, given.join):
+            log.warning(
+                "this member is advertised at %s, where other machines of --join cannot reach it: restart it with its "
+                "network address in --initial-advertise-peer-urls",
+                ",".join(config.initial_advertise_peer_urls),
+            )
         renew_alone(config, home)
         return self._first_start(config) if is_new else (config, None)
 
@@ -125,12 +133,15 @@ class Attendant:
         identity = Identity(record.cluster_id, record.id, record.promise.members())
         return replace(config, initial_snapshot=beginning.backup), identity
 
-    def attend(self, config: Config, engine: Engine, metrics: Metrics, on_removed: Callable[[], None]) -> None:
+    def attend(
+        self, config: Config, engine: Engine, network: Network, metrics: Metrics, on_removed: Callable[[], None]
+    ) -> None:
         """Begin to answer other machines, to renew certificates, and to heal the cluster when this member leads.
 
         Args:
             config: what the member runs with.
             engine: the member.
+            network: its connections to the other members.
             metrics: gets those of healing.
             on_removed: called when the member turns out to have been removed.
 
@@ -148,7 +159,7 @@ class Attendant:
         healer.on_promoted = signer.share_keys
         metrics.add_source(healer.samples)
         self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
-        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed)
+        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
         upkeep.offer_admin_env()
         upkeep.note_first_token()
         engine.machine.settings_listeners.append(upkeep.note_first_token)

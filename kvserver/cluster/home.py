@@ -19,6 +19,7 @@ import logging
 import os
 import secrets
 import shlex
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -197,8 +198,11 @@ class Home:
         listed, *urls = (files[-1].read_text() if files else "").split("\n")
         return urls if listed == ",".join(join) else []
 
-    def put_aside(self, wal_path: Path) -> None:
-        """Keep the data of a removed member under another name. After a crash it goes on where it was."""
+    def put_aside(self, wal_path: Path, *, is_empty: bool = False) -> None:
+        """Keep the data of a removed member under another name. After a crash it goes on where it was.
+
+        A member whose log ``is_empty`` is deleted instead: an unreachable spare is removed again and again.
+        """
         self.save(replace(self.record, is_removed=True))
         member = self.path.parent
         name = f"{_ASIDE}{self.record.id:x}"
@@ -216,6 +220,14 @@ class Home:
         member.rename(kept[0])
         self._fs.fsync_dir(str(self.data_path))
         self.record = MachineRecord()
+        if is_empty:
+            for path in kept:
+                shutil.rmtree(path)
+            log.warning(
+                "this machine was removed before it received any data, and joins again: check that the members can "
+                "connect to its peer URL"
+            )
+            return
         log.warning(
             "this member was removed from its cluster: its data is put aside, and the machine joins anew",
             extra={"kept-in": [str(path) for path in kept]},

@@ -29,7 +29,7 @@ from kvserver import errors, limits
 from kvserver.cluster.contacts import Contacts
 from kvserver.cluster.formation import Applicant
 from kvserver.errors import Code, KvError
-from kvserver.node.core.membership import Member, Membership, addition, promotion, removal, update
+from kvserver.node.core.membership import Member, Membership, addition, move, promotion, removal
 from kvserver.raft import ConfChange, RawNode
 
 SIZE, SHRINKING, REPLACED = "size", "shrinking", "replaced"
@@ -109,7 +109,7 @@ def _count_voters(membership: Membership) -> int:
     return sum(not member.is_learner for member in membership.members())
 
 
-def _is_same_machine(one: Member, other: Member | Applicant) -> bool:
+def _is_same_machine(one: Member | Applicant, other: Member | Applicant) -> bool:
     """Return whether name or address match. Either may differ after a disk loss: names default to the address."""
     return bool(one.name and one.name == other.name) or not set(one.peer_urls).isdisjoint(other.peer_urls)
 
@@ -142,6 +142,8 @@ class HealingPolicy:
         self._has_called_roll = False
         self._replaced_at: dict[int, float] = {}
         self._asking_since: dict[int, float] = {}
+        self._moves: dict[int, tuple[Applicant, float]] = {}
+        """Each member's latest request to move, and its time."""
 
     def observe(self, membership: Membership, now: float) -> None:
         """Take a look at the cluster; on every member, several times within ``lapse_seconds``."""
@@ -160,7 +162,7 @@ class HealingPolicy:
         if raft.term != self._term:
             self._term, self._awaited_index = raft.term, raft.last_index()
             self.contacts = Contacts(self._times.lapse_seconds)
-            self._asking_since = {}
+            self._asking_since, self._moves = {}, {}
         status = raft.status()
         self.contacts.observe(status, self._now)
         members = [member for member in membership.members() if member.member_id in status.progress]
@@ -193,6 +195,9 @@ class HealingPolicy:
         if not self._may_decide:
             raise KvError("kvserver: the leader has another change to finish first", Code.UNAVAILABLE)
         rivals = [one for one in self._voters + self._spares if one is not known and _is_same_machine(one, applicant)]
+        if known is not None:
+            self._moves[applicant.id] = applicant, self._now
+            rivals = [rival for rival in rivals if not self._makes_way(rival, applicant)]
         for rival in rivals:
             self._check_is_gone(rival, applicant)
         if spare := next((rival for rival in rivals if rival.is_learner), None):
@@ -200,12 +205,19 @@ class HealingPolicy:
             return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
         if known is not None:
             words = f"{_named(known)} has moved to {','.join(applicant.peer_urls)}"
-            return MemberDecision(DecisionKind.MOVE, update(applicant.id, applicant.peer_urls), words)
+            return MemberDecision(DecisionKind.MOVE, move(applicant.id, applicant.name, applicant.peer_urls), words)
         if not rivals and len(self._spares) >= limits.HEALING_SPARES_MAX:
             raise KvError(f"kvserver: the cluster has {len(self._spares)} spares already", Code.RESOURCE_EXHAUSTED)
         member = Member(applicant.id, applicant.peer_urls, applicant.name, is_learner=True)
         words = f"admitted {_named(member)} at {','.join(member.peer_urls)} as a spare"
         return MemberDecision(DecisionKind.ADMIT, addition(member), words)
+
+    def _makes_way(self, rival: Member, applicant: Applicant) -> bool:
+        """Return whether a member has just asked to move elsewhere. In a swap, each would wait for the other."""
+        if rival.member_id not in self._moves:
+            return False
+        moved, asked_at = self._moves[rival.member_id]
+        return self._now - asked_at < self._times.namesake_seconds and not _is_same_machine(moved, applicant)
 
     def _check_is_gone(self, rival: Member, applicant: Applicant) -> None:
         """Refuse a machine while the member with its name or URL may be alive."""

@@ -2,6 +2,7 @@
 
 A member in touch with its cluster needs no token for any of it. One without a leader asks with the token whether it was
 removed, and for a certificate if its own has ended: the others may not be able to tell it over their own connections.
+It also asks who runs at the addresses of ``--join``: if the majority has moved, no leader can record the new addresses.
 
 Files are written on the loop: that is rare, and a thread could go on writing after the data was put aside.
 """
@@ -10,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from kvserver import limits
 from kvserver.cluster import addresses
+from kvserver.cluster.arrival import ask_standings
 from kvserver.cluster.authorities import (
     KEYS,
     MACHINE_CERTIFICATES,
@@ -27,14 +29,14 @@ from kvserver.cluster.authorities import (
     only,
 )
 from kvserver.cluster.channel import call
-from kvserver.cluster.formation import Applicant
+from kvserver.cluster.formation import Applicant, Standing
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import Home, MachineRecord
 from kvserver.cluster.ledger import TrustLedger, holder_of
 from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
-from kvserver.errors import ConfigError, KvError, StartupError
+from kvserver.errors import Code, ConfigError, KvError, StartupError
 from kvserver.inputs import read_file
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.node.core.engine import Engine
@@ -79,6 +81,7 @@ class Upkeep:
         given: the configuration as it was given.
         config: the one that the member runs with.
         on_removed: called when another member says that this one was removed.
+        on_located: called with the id of another member and the peer URLs at which it says that it runs.
     """
 
     given: Config
@@ -89,6 +92,7 @@ class Upkeep:
     signer: Signer
     healer: Healer
     on_removed: Callable[[], None]
+    on_located: Callable[[int, tuple[str, ...]], None]
     _told: set[str] = field(default_factory=set)
     _has_admin_env: bool = False
     _paused_until: float = 0.0
@@ -157,7 +161,13 @@ class Upkeep:
         peer_urls = config.initial_advertise_peer_urls
         if self.given.join:
             if peer_urls != record.peer_urls:
-                await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
+                try:
+                    await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
+                except KvError as error:
+                    if error.code != Code.UNAVAILABLE:
+                        raise
+                    log.debug("the new address is not recorded yet: %s", error)  # others may be moving too
+                    return
             record = replace(record, first_token="", peer_urls=peer_urls)
         else:
             record = self._listed_record()
@@ -224,9 +234,11 @@ class Upkeep:
             "signing": signing,
             "certificate": home.read("member.crt").get("member.crt", ""),
         }
-        urls = {url for member in engine.machine.membership.members() for url in member.peer_urls}
+        known = {url for member in engine.machine.membership.members() for url in member.peer_urls}
+        urls = sorted({*known, *await addresses.join_urls(self.given)} - {*config.initial_advertise_peer_urls})
+        await self._locate_members(urls, token)
         failures = set()
-        for url in sorted({*urls, *await addresses.join_urls(self.given)} - {*config.initial_advertise_peer_urls}):
+        for url in urls:
             try:
                 answer = await call(url, token, request, limits.PEER_DIAL_SECONDS)
             except KvError as error:
@@ -239,3 +251,13 @@ class Upkeep:
                 self._take(answer["files"])
                 return set()
         return failures if signing else set()
+
+    async def _locate_members(self, urls: Sequence[str], token: JoinToken) -> None:
+        """Report the members that run at other peer URLs than the log says."""
+        answers, _ = await ask_standings(urls, token)
+        standings = [Standing.from_fields(answer["standing"]) for answer in answers.values() if answer["standing"]]
+        machines = {one.machine for one in standings if one.cluster_id == self.engine.machine.headers.cluster_id}
+        for member in self.engine.machine.membership.members():
+            places = {machine.peer_urls for machine in machines if machine.id == member.member_id}
+            if len(places) == 1 and member.peer_urls not in places:  # of two, one is a clone
+                self.on_located(member.member_id, places.pop())

@@ -207,6 +207,12 @@ class Network:
         else:
             outgoing.call(kind, payload, done)
 
+    def try_also(self, member_id: int, urls: tuple[str, ...]) -> None:
+        """Dial a member at these URLs too, unless it is connected: it says that it runs there."""
+        if (outgoing := self._outgoing.get(member_id)) is not None:
+            outgoing.try_also(urls)
+            outgoing.hurry()
+
     def release_of(self, member_id: int) -> str:
         """Return the release that a member ran when it last connected; empty if it never did."""
         return self._releases.get(member_id, "")
@@ -322,9 +328,7 @@ class Network:
         )
         self._incoming[member_id] = incoming
         known = self._outgoing.get(member_id)
-        if known is not None:
-            known.try_also(caller.peer_urls)
-            known.hurry()
+        self.try_also(member_id, caller.peer_urls)
         has_room = len(self._outgoing) < len(self._named) + limits.PEER_STRANGERS_MAX
         if member_id not in self._named and caller.peer_urls and (known is not None or has_room):
             self._reach(member_id, caller.peer_urls)

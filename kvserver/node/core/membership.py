@@ -163,7 +163,7 @@ class Membership:
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
         if newcomer.isLearner and newcomer.name:
-            return  # a spare, judged by ``cluster.policy``: it may have the URL of the voter that it will replace
+            return  # judged by ``cluster.policy``: a spare may have the URL of the voter that it replaces; see ``move``
         if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
@@ -198,5 +198,17 @@ def promotion(member_id: int) -> ConfChange:
 
 def update(member_id: int, peer_urls: Iterable[str]) -> ConfChange:
     """Return the change that gives a member other peer URLs."""
-    message = MemberMessage(ID=member_id, peerURLs=peer_urls)
-    return ConfChange((ConfChangeSingle(ConfChangeType.UPDATE_NODE, member_id),), context=message.SerializeToString())
+    return _update(MemberMessage(ID=member_id, peerURLs=peer_urls))
+
+
+def move(member_id: int, name: str, peer_urls: Iterable[str]) -> ConfChange:
+    """Return an :func:`update` to URLs that may still be listed for another member, as when two swap addresses.
+
+    It is marked like a spare's admission, which every release with join tokens exempts from the check for duplicate
+    URLs. An update applies only the URLs, so the member keeps its name and role.
+    """
+    return _update(MemberMessage(ID=member_id, peerURLs=peer_urls, name=name, isLearner=True))
+
+
+def _update(message: MemberMessage) -> ConfChange:
+    return ConfChange((ConfChangeSingle(ConfChangeType.UPDATE_NODE, message.ID),), context=message.SerializeToString())

@@ -109,7 +109,9 @@ def _build_engine(
     initial = replay_committed(
         machine, data_dir.entries, data_dir.hard_state, config.snapshot_catchup_entries, bounds.kept_bytes
     )
-    founding.check_place(config, identity.member_id, _members_known(machine, initial))
+    founding.check_place(
+        config, identity.member_id, _members_known(machine, initial), may_swap=bool(machine.membership.settings)
+    )
     data_dir.accept()
     if config.force_new_cluster:
         initial = force_new_cluster(data_dir, initial)

@@ -129,6 +129,14 @@ def has_log(fs: FileSystem, wal_path: Path) -> bool:
     return Wal.exists(fs, str(wal_path))
 
 
+def has_empty_log(fs: FileSystem, wal_path: Path) -> bool:
+    """Return whether there is a log that has never received an entry or a snapshot."""
+    if not has_log(fs, wal_path):
+        return False
+    with closing(Wal.open(fs, str(wal_path))) as wal:
+        return all(record.type == formats.HARD_STATE for record in wal.replay())
+
+
 def open_data_dir(
     fs: FileSystem,
     data_path: Path,

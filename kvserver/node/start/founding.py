@@ -218,20 +218,21 @@ def _join(config: Config, view: ClusterView | None) -> Identity:
     return Identity(view.cluster_id, member.member_id)
 
 
-def check_place(config: Config, member_id: int, members: Sequence[Member]) -> None:
+def check_place(config: Config, member_id: int, members: Sequence[Member], *, may_swap: bool = False) -> None:
     """Refuse a member that was given the data directory of another one.
 
     Args:
         config: its configuration.
         member_id: whose directory it is.
         members: the cluster's, as the directory knows them.
+        may_swap: whether a member that keeps its name may take another's address, as in a cluster with a token.
 
     Raises:
         ConfigError: the flags are another member's; two members with one id would break the cluster.
     """
     advertised = set(config.initial_advertise_peer_urls)
     own = next((member for member in members if member.member_id == member_id), None)
-    if own is None or not advertised.isdisjoint(own.peer_urls):
+    if own is None or not advertised.isdisjoint(own.peer_urls) or (may_swap and config.name == own.name):
         return
     other = next((member for member in members if not advertised.isdisjoint(member.peer_urls)), None)
     if other is not None:
