@@ -3,7 +3,7 @@
 - Every newcomer is a *spare*: a learner. It is *ready* once it has kept up for a while.
 - A silent voter is removed only for a ready spare, which is promoted next. The other order would make four voters that
   need three.
-- A machine with the name or a peer URL of a silent voter is its *namesake*: the same machine with a new disk.
+- A spare with the name or a peer URL of a silent voter is its *namesake*: the same machine with a new disk.
 - An even number of voters gets one more, which leaves the quorum as it is. An odd number grows only with two ready
   spares, and shrinks only on an operator's order.
 - A member that has just stopped still looks well. So a change that relies on the others follows a *roll call*: an empty
@@ -419,8 +419,10 @@ class HealingPolicy:
         return 2 * self._count_well(remaining) > len(remaining)
 
     def _namesake(self, voter: Member) -> Member | None:
-        """Return the member that runs under the name or at a peer URL of a silent voter."""
-        same = (one for one in self._spares + self._voters if one is not voter and _is_same_machine(one, voter))
+        """Return the member that runs under the name of a silent voter, or the spare at its address."""
+        same = [one for one in self._spares if _is_same_machine(one, voter)]
+        # A voter at its address has moved there, and the silent one may be about to do likewise.
+        same += [one for one in self._voters if one is not voter and one.name and one.name == voter.name]
         return next((member for member in same if not self.contacts.is_silent(member.member_id)), None)
 
     def _noted(self) -> list[int]:

@@ -230,6 +230,37 @@ def test_a_member_that_asks_from_another_address_has_moved(tended: Tended) -> No
     assert tended.namesake().peer_urls == moved.peer_urls
 
 
+def swapped(tended: Tended) -> tuple[Applicant, Applicant]:
+    """Return the requests of the two followers, each from the other's address."""
+    one, other = (tended.leader.machine.membership.get(shell.member_id) for shell in (tended.follower, tended.victim))
+    assert one
+    assert other
+    return Applicant(one.member_id, one.name, other.peer_urls), Applicant(other.member_id, other.name, one.peer_urls)
+
+
+def test_a_member_gets_the_address_of_a_living_one_only_while_that_one_moves_too(tended: Tended) -> None:
+    first, second = swapped(tended)
+    refusal(tended.apply(first), Code.UNAVAILABLE)
+    tended.wait(11)
+    refusal(tended.apply(second), Code.UNAVAILABLE)
+    assert tended.apply(first) == tended.apply(second) == b""
+    tended.wait(1)
+    for shell in tended.cluster.members.values():
+        for moved in (first, second):
+            member = shell.machine.membership.get(moved.id)
+            assert member
+            assert (member.name, member.peer_urls, member.is_learner) == (moved.name, moved.peer_urls, False)
+
+
+def test_a_voter_that_moves_to_the_address_of_a_silent_one_does_not_hasten_its_removal(tended: Tended) -> None:
+    tended.join(spare(4))
+    tended.cluster.isolate(tended.victim.member_id)
+    tended.wait(10)
+    assert tended.apply(swapped(tended)[0]) == b""
+    tended.wait(REPLACE_AFTER_SECONDS - 11)
+    assert tended.voters == {1, 2, 3}
+
+
 def test_spares_replace_one_of_three_in_an_hour(tended: Tended) -> None:
     tended.join(spare(4))
     tended.join(spare(5))

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvserver import limits
-from kvserver.cluster import healing
+from kvserver.cluster import healing, upkeep
 from kvserver.cluster.channel import call
 from kvserver.cluster.home import Home
+from kvserver.cluster.ledger import TrustLedger
 from kvserver.cluster.policy import HealingTimes
 from kvserver.cluster.tokens import JoinToken
 from kvserver.config import Config
@@ -91,6 +93,23 @@ async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) 
             member_id = server.service.member_id
         async with serving(machines) as (server,):
             assert server.service.member_id == member_id
+
+
+async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    begin, looks = TrustLedger.begin, Mock(wraps=upkeep.renew_alone)
+
+    async def begin_late(ledger: TrustLedger, settings: Mapping[str, str | None]) -> None:
+        looks.reset_mock()
+        await eventually(lambda: looks.call_count >= 2)
+        await begin(ledger, settings)
+
+    monkeypatch.setattr(upkeep, "renew_alone", looks)
+    monkeypatch.setattr(TrustLedger, "begin", begin_late)
+    with Machines(tmp_path, 1, start=False) as machines:
+        async with serving(machines):
+            assert "does not count" not in caplog.text
 
 
 async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader(tmp_path: Path) -> None:

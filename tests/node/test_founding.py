@@ -148,6 +148,15 @@ def test_a_member_does_not_start_on_the_data_of_another_one() -> None:
         check_place(member("a"), 0x819450A5536D704F, founders)
 
 
+def test_members_may_swap_urls_under_their_own_names_in_a_cluster_with_a_token() -> None:
+    founders = found(member("a"), None).founders
+    swapped = member("b", advertise=URLS["a"])
+    check_place(swapped, 0x819450A5536D704F, founders, may_swap=True)
+    for config, may_swap in ((swapped, False), (member("a"), True)):
+        with pytest.raises(ConfigError, match="holds the data of member"):
+            check_place(config, 0x819450A5536D704F, founders, may_swap=may_swap)
+
+
 def test_a_member_may_move_to_other_urls() -> None:
     founders = found(member("a"), None).founders
     check_place(member("a", advertise="http://127.0.0.1:1"), 0xD5811B26AE265D01, founders)

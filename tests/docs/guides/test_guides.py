@@ -149,6 +149,19 @@ def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
 
 
 @long
+def test_a_lone_server_grows_to_three(reader: Reader) -> None:
+    node1, setup = reader.site["node1"], blocks("deploy-a-cluster#with-systemd")[1]
+    node1.run(re.sub(r"(?m)^(install|ETCD_JOIN|ETCD_TOKEN_FILE).*\n", "", setup))
+    node1.run("kvctl put greeting hello")
+    reader.follow("change-the-members#from-one-machine-to-three")
+    reader.members = ["node2", "node3"]
+    reader.type(setup)
+    node1.until("[ $(kvctl --endpoints 10.0.0.1:2379 member list | grep -c ', false') = 3 ]")
+    node1.run("systemctl stop kvserver")
+    check_greeting(reader)
+
+
+@long
 def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
     reader.follow("run-a-cluster-by-hand#with-systemd")
     reader.follow("run-a-cluster-by-hand#start")

@@ -132,7 +132,8 @@ class Judge:
         demand(
             story.loading.get(voter.member_id) != (leader.id, leader.raft.term), "replaced while it loads a snapshot"
         )
-        if sum(one.name == voter.name or one.peer_urls == voter.peer_urls for one in members) > 1:
+        at_its_address = any(one.is_learner and one.peer_urls == voter.peer_urls for one in members)
+        if at_its_address or sum(one.name == voter.name for one in members) > 1:
             story.count("replace by namesake")
             self._for_strangers.discard(voter.member_id)
             needed = story.times.namesake_seconds

@@ -1,0 +1,84 @@
+"""Members whose addresses change, or cannot be reached."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kvserver.cluster import healing
+from kvserver.cluster.policy import HealingTimes
+from kvserver.config.options import DEFAULT_NAME
+from kvserver.node.service import outcome
+from kvserver.proto.rpc_pb2 import MemberRemoveRequest
+from kvserver.server import Server
+from tests.cluster.machines import Machines
+from tests.cluster.test_right_after import serving
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
+    listed = server.service._engine.machine.membership.members()
+    return {one.member_id: (one.name, one.peer_urls, one.is_learner) for one in listed}
+
+
+async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(healing, "HealingTimes", partial(HealingTimes, well_seconds=0.2, namesake_seconds=2))
+    with Machines(tmp_path, start=False) as machines:
+        m1, m2, m3 = machines
+        async with serving(machines) as servers:
+            ids = [server.service.member_id for server in servers]
+            await eventually(lambda: all((machine.home / "others.urls").exists() for machine in machines))
+        m1.port, m2.port, m3.port = m2.port, m3.port, m1.port  # no member is where another would dial it
+        for machine in machines:
+            machine.args = [f"--initial-advertise-peer-urls=https://{machine.peer_address}"]
+        expected = [(machine.name, (f"https://{machine.peer_address}",), False) for machine in machines]
+        async with serving(machines) as servers:
+            await eventually(lambda: all(members(one) == dict(zip(ids, expected, strict=True)) for one in servers))
+            await servers[0].stop()
+            shutil.rmtree(m1.data_dir)
+            async with Server(replace(m1.config(), name=DEFAULT_NAME)) as new:
+                ids[0] = new.service.member_id
+                await eventually(lambda: members(new) == dict(zip(ids, expected, strict=True)))
+
+
+@pytest.mark.parametrize("has_wal_dir", [False, True])
+async def test_a_spare_that_never_received_data_leaves_nothing_behind(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, has_wal_dir: bool
+) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        spare = machines.add("spare")
+        spare.args = [f"--initial-advertise-peer-urls=https://{machines.add('nobody').peer_address}"]
+        spare.args += [f"--wal-dir={tmp_path / 'log'}"] * has_wal_dir
+        async with serving([machines["m1"]]) as (first,):
+            starting = asyncio.create_task(Server(spare.config()).start())
+            try:
+                await eventually((spare.home / "operator.url").exists)
+                (former,) = members(first).keys() - {first.service.member_id}
+                await outcome(first.service.member_remove, MemberRemoveRequest(ID=former))
+                await eventually(lambda: members(first).keys() - {first.service.member_id, former})
+            finally:
+                starting.cancel()
+                await asyncio.wait([starting])
+    assert "removed before it received any data" in caplog.text
+    assert not [*spare.data_dir.glob("replaced-*"), *(tmp_path / "log").glob("replaced-*")]
+
+
+async def test_a_member_on_loopback_warns_when_other_hosts_are_listed(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        (m1,) = machines
+        async with serving(machines):
+            assert "is advertised at" not in caplog.text
+        config = m1.config()
+        async with Server(replace(config, join=(f"127.0.0.2:{m1.port + 1}",))):
+            assert f"is advertised at https://{m1.peer_address}" in caplog.text
