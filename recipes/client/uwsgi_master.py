@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import ctypes
+import functools
 import logging
 import operator
 import os
@@ -34,22 +35,25 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
         logger.warning("a client is used before uWSGI forks, and workers may hang: start uWSGI with --lazy-apps")
         return
     master = os.getpid()
-    gates: list[threading.Lock] = []
+    # The thread sleeps on a pipe, not on a lock: from Python 3.13 a thread that waits for a lock is linked into a
+    # global table from its own stack, which the child reuses. The child would crash on the dangling entry.
+    gate, opener = os.pipe()
+    sleep = functools.partial(os.read, gate, 1)
+    wakeups: list[bytes] = []
 
     def park() -> None:
         if os.getpid() != master or loop.is_closed():
             return
-        parked, gate = threading.Lock(), threading.Lock()
+        parked = threading.Lock()
         parked.acquire()
-        gate.acquire()
-        gates.append(gate)
+        wakeups.append(b".")
         # No bytecode runs between the two calls, so the thread keeps the interpreter's lock until it sleeps.
-        loop.call_soon_threadsafe(list, map(operator.methodcaller("__call__"), (parked.release, gate.acquire)))
+        loop.call_soon_threadsafe(list, map(operator.methodcaller("__call__"), (parked.release, sleep)))
         parked.acquire(timeout=PARK_SECONDS_MAX)
 
     def go_on() -> None:
-        if gates:
-            gates.pop().release()
+        if wakeups and os.getpid() == master:
+            os.write(opener, wakeups.pop())
 
     handlers = [ctypes.CFUNCTYPE(None)(function) for function in (park, go_on)]
 

@@ -50,11 +50,21 @@ def follow():
 def in_asyncio():
     assert asyncio.run(async_ids.next()) != async_first + 1
 
+def contend():
+    together = threading.Barrier(16)  # so many stacks that glibc unmaps those of the parent's threads afterwards
+    started = [threading.Thread(target=together.wait) for _ in range(16)]
+    for thread in started:
+        thread.start()
+    for thread in started:
+        thread.join()
+    for lock in [threading.Lock() for _ in range(3000)]:  # one shares its wait queue with any lock of the parent
+        assert lock.acquire() and not lock.acquire(timeout=1e-6)
+
 def keep_busy():
     background_loop().call_soon(keep_busy)
 
 background_loop().call_soon_threadsafe(keep_busy)  # so it always asks for the interpreter's lock
-for work in (nothing, threads, follow, in_asyncio):
+for work in (nothing, threads, contend, follow, in_asyncio):
     for thread in threading.enumerate():
         if thread is not threading.current_thread() and not thread.daemon:
             thread.join()
@@ -62,7 +72,8 @@ for work in (nothing, threads, follow, in_asyncio):
     if not child:
         signal.alarm(60)
         sys.exit(work())
-    assert os.waitpid(child, 0)[1] == 0, work
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert code == 0, (work, code)
     assert kv.txn(when=[held.guard()]), work
 """
 
