@@ -422,8 +422,9 @@ class Cron(Reader):
                         return again
                     has_waited = True
                 elif busy or in_vain:
-                    await self._skip(text, seen)
-                    return None
+                    if await self._skip(text, seen):
+                        return None
+                    has_waited = in_vain  # another process wrote a record first, possibly "missed"
                 elif (begun := await self._begin(due, seen, overlap)) is not None:
                     return begun
             except ClientError as error:
@@ -446,10 +447,12 @@ class Cron(Reader):
             then.insert(0, Delete(self._prefix, range_end=history[-1].raw_key))
         return when, then
 
-    async def _skip(self, text: str, seen: TxnResult) -> None:
+    async def _skip(self, text: str, seen: TxnResult) -> bool:
         when, then = self._record(text, f"{self._name} {SKIPPED}", seen)
-        if await self._client.txn(when=when, then=then):
-            logger.warning("job %r at %s is skipped: an earlier run is still under way", self.name, text)
+        if not await self._client.txn(when=when, then=then):
+            return False
+        logger.warning("job %r at %s is skipped: an earlier run is still under way", self.name, text)
+        return True
 
     async def _begin(self, due: datetime, seen: TxnResult, overlap: _Overlap | None) -> Run | Fire | None:
         self._writing = text = time_text(due)

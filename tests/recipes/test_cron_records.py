@@ -94,13 +94,27 @@ async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
     assert (await states(kv), caplog.messages) == ([(2, ""), (3, ""), (4, "")], [])
 
 
+@pytest.mark.parametrize("newcomer_looks", ["during the wait", "just before the skip"])
 async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_it_missed(
-    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, newcomer_looks: str
 ) -> None:
-    async def wait_too_long(*_: object) -> None:
-        clock.now += timedelta(minutes=1)
+    skip = Cron._skip
+
+    async def find_it_missed() -> None:
         await look_once(Cron(kv, "report", NIGHTLY))
         assert (await states(kv))[-1] == (2, "missed")
+
+    async def skip_too_late(*args: object) -> bool:
+        monkeypatch.setattr(Cron, "_skip", skip)
+        await find_it_missed()
+        return await skip(*args)
+
+    async def wait_too_long(*_: object) -> None:
+        clock.now += timedelta(minutes=1)
+        if newcomer_looks == "during the wait":
+            await find_it_missed()
+        else:
+            monkeypatch.setattr(Cron, "_skip", skip_too_late)
 
     monkeypatch.setattr(BegunRuns, "wait_for_end", wait_too_long)
     clock.now = day(1)
