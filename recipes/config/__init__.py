@@ -18,7 +18,7 @@ Keys, below the client's namespace:
 ``<key>@staged``                a staged release, while there is one: document and rule in one key, so they come and go
                                 together
 ``<key>@schema``                the JSON schema of a program's model, so that editors can check a document before
-``<key>@refused/<instance>``    why an instance does not use the version in force; every change deletes them all
+``<key>@refused/<instance>/…``  why a process (by pid) rejected a version; every change deletes them all
 ``<key>@refused/@last-good``    the version that they use instead, for processes that start meanwhile; every
                                 process that may report a refusal can write it
 ==============================  ========================================================================================

@@ -215,7 +215,7 @@ class Follower(Openable, Generic[Model]):
                 raise
             self._refuse_document(error)
             if self._began_without_servers and revision:
-                self._tasks.append(asyncio.get_running_loop().create_task(self._improve()))
+                self._tasks.append(asyncio.get_running_loop().create_task(self._improve(error)))
         if revision and staged is None:
             self._began_without_servers = False
         self._condition.notify_all()
@@ -233,19 +233,17 @@ class Follower(Openable, Generic[Model]):
         except (ValueError, TypeError, KeyError, ConfigInvalidError) as error:
             self._refused_release = item.mod_revision
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
-            self._refuse(
-                ConfigInvalidError(
-                    f"the staged release of {self._key} is invalid: {reason}",
-                    reason=reason,
-                    mod_revision=item.mod_revision,
-                ),
-                ModRevision(f"{self._key}@staged") == item.mod_revision,
-            )
+            unchanged = ModRevision(f"{self._key}@staged") == item.mod_revision
+            self._reports.refuse(item.mod_revision, reason, unchanged, None, None)
+            message = f"the staged release of {self._key} is invalid: {reason}"
+            self._refuse(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))
             return None
 
-    async def _improve(self) -> None:
+    async def _improve(self, error: ConfigInvalidError) -> None:
         """Take a newer version than the one with which the program began while no server could be reached."""
         await self._fall_back()
+        if self.last_error is error:
+            self._report_document(error)
         self._condition.notify_all()
 
     async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
@@ -365,23 +363,21 @@ class Follower(Openable, Generic[Model]):
         return ModRevision(self._key) == version
 
     def _refuse_document(self, error: ConfigInvalidError) -> None:
+        self._report_document(error)
+        self._refuse(error)
+
+    def _report_document(self, error: ConfigInvalidError) -> None:
+        """Store that the active version is rejected, and what is used instead, for editors and starting processes."""
         used = self._applied
         is_shared = used is not None and not self._is_staged and 0 < used.version <= self._mirror.revision
         kept = (used.raw, used.version) if used is not None and is_shared else None
-        self._refuse(error, self._unchanged(error.mod_revision), kept)
+        if version := error.mod_revision:
+            self._reports.refuse(version, error.reason, self._unchanged(version), self._version, kept)
 
-    def _refuse(self, error: ConfigInvalidError, unchanged: Compare, kept: tuple[Raw, int] | None = None) -> None:
-        """Stay with what is in force.
-
-        Args:
-            error: What is wrong with the new one.
-            unchanged: Holds as long as that is stored.
-            kept: What is in force and its version, for processes that start meanwhile.
-        """
+    def _refuse(self, error: ConfigInvalidError) -> None:
+        """Keep the current configuration, and notify the program."""
         self.refused += 1
         self.last_error = error
-        if error.mod_revision:
-            self._reports.refuse(error.mod_revision, error.reason, unchanged, kept)
         logger.error("configuration refused: %s; the last good one stays", error)
         for callback in list(self._invalid_callbacks):
             tell(f"configuration {self._key}: an on_invalid callback", callback, error)

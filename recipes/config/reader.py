@@ -9,7 +9,8 @@ from __future__ import annotations
 import difflib
 import logging
 from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from kvserver.textfile import decode_text
@@ -21,6 +22,7 @@ from recipes.client.types import Json, KeyValue
 from recipes.config.document import (
     DocumentFormat,
     Path,
+    Raw,
     format_of,
     nest,
     read_document,
@@ -35,7 +37,7 @@ from recipes.config.records import (
     decode_entry,
     decode_staged,
 )
-from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
+from recipes.config.reports import ConfigRefusal, last_good_key, read_last_good, read_refusal, refusals_prefix
 from recipes.config.schema import SchemaReport, problems, schema_key, unknown_fields
 from recipes.errors import CompactedError, ConfigInvalidError, WaitTimeoutError
 
@@ -318,9 +320,18 @@ class ConfigReader:
     def _raw_of(self, head: Head) -> dict[bytes, bytes]:
         return {item.raw_key[len(self._head) :]: item.value for item in head.items}
 
-    def _unrecorded(self, head: Head) -> ConfigVersion:
-        """Return the version in force as one that somebody put."""
-        raw = self._raw_of(head)
+    async def _kept(self, version: int) -> ConfigVersion | None:
+        """Return a version that processes kept, from the history or from their own copy; None if neither has it."""
+        with suppress(LookupError):
+            return await self.version(version)
+        raw, kept = read_last_good(await self._client.get(last_good_key(self.key))) or ({}, 0)
+        if kept != version or (self._format is not None and b"" not in raw):
+            return None
+        return replace(self._unrecorded(await self._read(None), raw), version=version)
+
+    def _unrecorded(self, head: Head, raw: Raw | None = None) -> ConfigVersion:
+        """Return the active version, or the keys in ``raw``, as a version that was written with a plain put."""
+        raw = self._raw_of(head) if raw is None else raw
         if self._format is None:
             document = write_document(dict(nest(raw)), "json")
         else:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -37,7 +38,7 @@ _TRIMMED_AT_ONCE = 5
 
 
 def refusals_prefix(key: str) -> str:
-    """Return what the keys of a configuration's refusals begin with; the instance's name follows."""
+    """Return what the keys of a configuration's refusals begin with; the instance's name and the pid follow."""
     return f"{key}@refused/"
 
 
@@ -57,19 +58,22 @@ def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:
 
 @dataclass(frozen=True, slots=True)
 class ConfigRefusal:
-    """An instance that does not use the version in force.
+    """A process that rejected the active version or the staged release.
 
     Attributes:
         instance: Who: the name that the program gave, by default its host's.
         version: The version that it refused.
         reason: What is wrong, with the field's place; without values.
         when: When it was refused, by the clock of the instance.
+        using: The version that it uses instead of the active one, 0 for its default. None for a staged release, and
+            for processes of release 0.3.0 or earlier, which also report only once per instance name.
     """
 
     instance: str
     version: int
     reason: str
     when: datetime
+    using: int | None = None
 
 
 def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
@@ -77,10 +81,11 @@ def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
     try:
         record = orjson.loads(item.value)
         return ConfigRefusal(
-            item.key.removeprefix(refusals_prefix(key)),
+            str(record["instance"]) if "instance" in record else item.key.removeprefix(refusals_prefix(key)),
             int(record["version"]),
             str(record["reason"]),
             datetime.fromisoformat(record["when"]),
+            None if record.get("using") is None else int(record["using"]),
         )
     except (ValueError, KeyError, TypeError):
         return None
@@ -104,16 +109,19 @@ class Reports:
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
         self._condition = Condition()
 
-    def refuse(self, version: int, reason: str, unchanged: Compare, kept: tuple[Raw, int] | None) -> None:
+    def refuse(
+        self, version: int, reason: str, unchanged: Compare, using: int | None, kept: tuple[Raw, int] | None
+    ) -> None:
         """Have it told that this instance refused a version.
 
         Args:
             version: The refused version.
             reason: What is wrong.
             unchanged: Holds as long as that version is there.
+            using: See :class:`ConfigRefusal`.
             kept: The configuration that this instance uses instead and its version, if others should start with it.
         """
-        self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC)), unchanged, kept
+        self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
         self._condition.notify_all()
 
     async def run(self, fits: Callable[[Mapping[str, Json]], bool]) -> None:
@@ -172,9 +180,11 @@ class Reports:
             "version": refusal.version,
             "reason": refusal.reason,
             "when": refusal.when.isoformat(timespec="seconds"),
+            "instance": refusal.instance,
+            "using": refusal.using,
         }
         prefix = refusals_prefix(self._key)
-        key = prefix + refusal.instance
+        key = f"{prefix}{refusal.instance}/{os.getpid()}"
         oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIMMED_AT_ONCE, keys_only=True)
         others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
         surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]

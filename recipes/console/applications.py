@@ -120,7 +120,7 @@ def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
             reason = refused.refusals[0].reason[:REASON_CHARS_MAX].rstrip(".")
             yield Concern(
                 "warn",
-                f"{many(len(refused.refusals), 'instance')} refused the configuration {key}",
+                f"{many(len(refused.refusals), 'process', 'processes')} rejected the configuration {key}",
                 f"{reason}. Publish a version that fits, or put an earlier one back.",
                 PAGES[RecipeKind.CONFIGURATION],
                 {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},

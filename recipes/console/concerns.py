@@ -94,7 +94,7 @@ def _members(readings: Sequence[Reading], *, has_spares: bool) -> Iterator[Conce
     needed = len(voters) // 2 + 1
     if not answering:
         advice = "Start the members, or check the address that this console was given."
-        yield Concern("bad", "No member answers", advice)
+        yield Concern("bad", "No member responds", advice)
         return
     if not any(status.leader_id for status in answering):
         yield Concern(

@@ -335,7 +335,7 @@ class EventsHandler(Handler):
         visitor = self.visitor
         visit = Visit(split.path, Query(split.query), visitor, visitor.monitor, base=self.base)
         try:
-            async with aclosing(follow(route.show, visit, digest)) as changes:
+            async with aclosing(follow(route.show, visit, digest, needs_cluster=route.needs_cluster)) as changes:
                 async for change in changes:
                     await self._tell(address, change)
         except StreamClosedError:
@@ -380,7 +380,7 @@ def _page_of(error: BaseException | None, status: int) -> Page:
     if isinstance(error, RequestError):
         text, status = str(error), error.status
     elif isinstance(error, UnavailableError):
-        heading, text, status = "The cluster does not answer", error.message, 503
+        heading, text, status = "The cluster is unreachable", error.message, 503
     elif isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
         heading, text, status = (
             "You may not do this",

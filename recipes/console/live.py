@@ -24,20 +24,24 @@ logger = logging.getLogger(__name__)
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.25, 1.5
 """Between two renderings of a page: the longer, the more work it is."""
 
-AWAY = "the cluster does not answer"
+AWAY = "the cluster is unreachable"
 
 PAUSE_FACTOR = 4
 """How much longer than the rendering itself the pause is."""
 
 
-async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[dict[str, Json]]:
+async def follow(
+    show: ShowPage, visit: Visit, digest: str, *, needs_cluster: bool = True
+) -> AsyncGenerator[dict[str, Json]]:
     """Yield what changes on a page: ``regions`` by name with their new content, or ``problem`` when it cannot be read.
 
     Args:
         show: The page.
         visit: Who looks, at what.
         digest: That of the page as the browser has it.
+        needs_cluster: False for a page that follows no keys, and reports an outage itself.
     """
+    silence = visit.monitor.silence if needs_cluster else asyncio.Event()
     shown: dict[str, str] = {}
     in_trouble = False
     retry = Retry(logger, f"the page {visit.path}")
@@ -45,14 +49,14 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
         began = now()
         try:
             # What comes after this revision wakes the page, whether the reading that follows has seen it or not.
-            since = (await visit.kv.maintenance.status()).revision + 1
+            since = (await visit.kv.maintenance.status()).revision + 1 if needs_cluster else 0
             page = await show(visit)
         except (RecipeError, LookupError, ValueError) as error:
             yield {"problem": _problem(error)}
             in_trouble = True
             await retry.backoff()
             continue
-        visit.monitor.silence.clear()  # somebody answers again, before the monitor has noticed
+        silence.clear()  # somebody answers again, before the monitor has noticed
         rendered = render(page, visit)
         changes = _changes(rendered, shown, digest)
         if changes or in_trouble:
@@ -61,8 +65,8 @@ async def follow(show: ShowPage, visit: Visit, digest: str) -> AsyncGenerator[di
         retry.reset()
         took = now() - began
         await asyncio.sleep(min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS, took * PAUSE_FACTOR)))
-        await _changed(visit, page, since)
-        if visit.monitor.silence.is_set():
+        await _changed(visit, page, since, silence)
+        if silence.is_set():
             yield {"problem": AWAY}
             in_trouble = True
 
@@ -79,11 +83,11 @@ def _changes(rendered: Rendered, shown: dict[str, str], digest: str) -> dict[str
     return {name: content for name, content in rendered.regions.items() if shown.get(name) != content}
 
 
-async def _changed(visit: Visit, page: Page, since: int) -> None:
+async def _changed(visit: Visit, page: Page, since: int, silence: asyncio.Event) -> None:
     """Wait until something on a page may have changed from a revision on."""
     waiting: list[asyncio.Task[object]] = [
         asyncio.create_task(asyncio.sleep(page.every)),
-        asyncio.create_task(visit.monitor.silence.wait()),
+        asyncio.create_task(silence.wait()),
     ]
     async with AsyncExitStack() as stack:
         for followed in page.follows:

@@ -10,7 +10,7 @@ import secrets
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
 
@@ -58,12 +58,12 @@ def static_address(name: str) -> str:
     return f"/static/{name}?v={digest}"
 
 
-def time_tag(text: str) -> str:
-    """Return a moment as markup that scripts turn into local time; what is none stays text."""
+def time_tag(when: str | int) -> str:
+    """Return an ISO or Unix time as markup that scripts turn into local time; anything else stays text."""
     try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return xhtml_escape(wording.readable(text))
+        moment = datetime.fromisoformat(when) if isinstance(when, str) else datetime.fromtimestamp(when, UTC)
+    except (ValueError, OverflowError, OSError):
+        return xhtml_escape(wording.readable(str(when)))
     return f'<time datetime="{moment.isoformat()}">{wording.moment(moment)}</time>'
 
 

@@ -132,8 +132,10 @@ class Route:
         path: Its path.
         show: What it shows.
         change: What its form does, None when it has none.
+        needs_cluster: Whether it can only be shown while the cluster is reachable.
     """
 
     path: str
     show: ShowPage
     change: MakeChange | None = None
+    needs_cluster: bool = True

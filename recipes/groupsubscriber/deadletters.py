@@ -11,8 +11,9 @@ Keys, each followed by ``<topic>/<group>/<id>``:
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TypeVar
 
@@ -47,15 +48,18 @@ class DeadLetter:
         message: The message as it was published.
         tries: How often it failed.
         error: Why, the last time.
+        dead_at: When it became a dead letter, in Unix seconds on its consumer's clock; 0 if that is unknown.
     """
 
     message: Message
     tries: int
     error: str
+    dead_at: int = field(default=0, compare=False)
 
 
 def _record(aside: Aside, error: str, **value: str | bool) -> str:
-    return json.dumps({"offset": aside.message.offset, "tries": aside.tries, "error": error, **value})
+    record = {"offset": aside.message.offset, "tries": aside.tries, "error": error, "dead_at": int(time.time())}
+    return json.dumps({**record, **value})
 
 
 class DeadLetters:
@@ -124,7 +128,7 @@ class DeadLetters:
             apart = await self._client.get(f"{self._values}{message_id}", timeout=timeout)
             value = b"" if apart is None else apart.value
         message = Message(self._keys.name, message_id, record["offset"], value)
-        return DeadLetter(message, record["tries"], record["error"])
+        return DeadLetter(message, record["tries"], record["error"], record.get("dead_at", 0))
 
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
         """Have messages handled again: those with these ids, or all without any; return how many."""

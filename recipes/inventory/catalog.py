@@ -59,6 +59,7 @@ class Resource:
         backlog: The latest count of its bulk parts.
         is_stale: Whether that may have changed since.
         recount_at: Not before this is it counted again, on the monotonic clock.
+        is_inbox: Whether it is a queue that has been seen beside the pool whose name it has before the ``@``.
     """
 
     kind: RecipeKind
@@ -69,6 +70,7 @@ class Resource:
     backlog: Backlog = field(default_factory=lambda: _NO_BACKLOG)
     is_stale: bool = False
     recount_at: float = 0.0
+    is_inbox: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -78,7 +80,7 @@ class Resource:
     @property
     def is_inner(self) -> bool:
         """Whether it is a part of another: a worker's inbox, or the shards of a consumer group."""
-        return "@" in self.name and self.kind in (RecipeKind.QUEUE, RecipeKind.PARTITIONS)
+        return self.is_inbox or ("@" in self.name and self.kind is RecipeKind.PARTITIONS)
 
 
 class Catalog:
@@ -109,12 +111,21 @@ class Catalog:
         if resource is None:
             resource = Resource(role.kind, role.namespace, role.name)
             self._resources[role.kind][role.namespace, role.name] = resource
+            self._mark_inboxes(resource)
         resource.is_stale = role.kind in COUNTED_KINDS
         if role.part in BULK_PARTS:
             return
         keys = resource.parts[role.part]
         known = keys.get(role.rest)
         keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text)
+
+    def _mark_inboxes(self, new: Resource) -> None:
+        """An inbox stays one after its pool has gone; without a pool, ``mail@eu`` is an ordinary queue."""
+        if new.kind is RecipeKind.QUEUE and "@" in new.name:
+            new.is_inbox = self.find(RecipeKind.POOL, new.namespace, new.name.partition("@")[0]) is not None
+        elif new.kind is RecipeKind.POOL:
+            for queue in self._resources[RecipeKind.QUEUE].values():
+                queue.is_inbox |= queue.namespace == new.namespace and queue.name.startswith(f"{new.name}@")
 
     def delete(self, role: KeyRole, now: float) -> None:
         """Take note of a key that went."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 
@@ -28,7 +29,7 @@ LOCKS_MAX = 100
 
 GAUGES = {
     "up": "1 while the cluster is followed; otherwise all other metrics are left out.",
-    "queue_items": "Items of a queue by state: waiting, later, in_work, failed.",
+    "queue_items": "Items of a queue, with the inboxes of its pool, by state: waiting, later, in_work, failed.",
     "queue_idle_consumers": "Consumers that wait for an item.",
     "queue_oldest_waiting_seconds": "Age of the oldest item that is due and free.",
     "queue_oldest_claim_seconds": "For how long the oldest item in work has been that.",
@@ -46,7 +47,7 @@ GAUGES = {
     "timetable_last_run_timestamp_seconds": "The latest time that a process took.",
     "timetable_longest_gap_seconds": "The longest time between two of the runs that the store remembers.",
     "timetable_last_run_failed": "1 if the latest run that came to an end failed.",
-    "config_refusals": "Instances that refused the version in force, or the staged one.",
+    "config_refusals": "Processes that rejected the active version or the staged one.",
 }
 """By name, without ``recipes_``."""
 
@@ -95,14 +96,21 @@ def _labels(resource: Resource, **more: str) -> dict[str, str]:
 
 
 def _queues(catalog: Catalog, now: float) -> _Samples:
+    """The inboxes of workers count toward their pool's queue: their names change with every restart."""
+    with_inboxes: defaultdict[tuple[str, str], list[Resource]] = defaultdict(list)
     for queue in catalog.all(RecipeKind.QUEUE):
-        counts = queue.backlog.items
-        states = {"waiting": counts.waiting, "later": counts.later, "in_work": counts.in_work, "failed": counts.failed}
-        for state, count in states.items():
-            yield "queue_items", _labels(queue, state=state), count
-        yield "queue_idle_consumers", _labels(queue), counts.idle_consumers
-        yield "queue_oldest_waiting_seconds", _labels(queue), figures.longest_wait(queue, now)
-        yield "queue_oldest_claim_seconds", _labels(queue), figures.longest_claim(queue, now)
+        with_inboxes[queue.namespace, queue.name.partition("@")[0] if queue.is_inbox else queue.name].append(queue)
+    for (namespace, name), queues in with_inboxes.items():
+        labels = {"prefix": namespace, "name": name}
+        for state in ("waiting", "later", "in_work", "failed"):
+            yield "queue_items", {**labels, "state": state}, sum(getattr(one.backlog.items, state) for one in queues)
+        yield (
+            "queue_idle_consumers",
+            labels,
+            sum(one.backlog.items.idle_consumers for one in queues if not one.is_inbox),
+        )
+        yield "queue_oldest_waiting_seconds", labels, max(figures.longest_wait(one, now) for one in queues)
+        yield "queue_oldest_claim_seconds", labels, max(figures.longest_claim(one, now) for one in queues)
 
 
 def _groups(catalog: Catalog, now: float) -> _Samples:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.inventory.names import names_below
+from recipes.inventory.work_queues import pool_names
 from recipes.queue import QueueStats
 from recipes.work import Progress, Work
-
-ROOTS = ("work/", "work.results/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +32,6 @@ class Pool:
 async def pools(client: Client) -> list[Pool]:
     """Return all pools."""
     return [await read_pool(client, name) for name in await pool_names(client)]
-
-
-async def pool_names(client: Client) -> list[str]:
-    """Return the names of all pools."""
-    return sorted({name for root in ROOTS for name in await names_below(client, root)})
 
 
 async def read_pool(client: Client, name: str) -> Pool:

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.inventory.names import names_below
+from recipes.inventory.names import PAGE_KEYS, names_below
 from recipes.queue import DEAD_ITEMS_MAX, Queue, QueueItem, QueueStats
 from recipes.queue.store import Tries, id_in
 
 ROOT = "queues/"
+POOL_ROOTS = ("work/", "work.results/")
 
 CLAIMS_MAX = 100
 """Claims read at once."""
@@ -70,9 +71,36 @@ async def read_counts(client: Client, queue: str) -> QueueCounts:
     return QueueCounts.of(ready + delayed, later, claimed, dead, idle)
 
 
+async def queue_names(client: Client) -> list[str]:
+    """Return the names of all queues, without the inboxes of workers."""
+    names = await names_below(client, ROOT)
+    pools = await pool_names(client) if any("@" in name for name in names) else ()
+    return [name for name in names if "@" not in name or name.partition("@")[0] not in pools]
+
+
+async def pool_names(client: Client) -> list[str]:
+    """Return the names of all pools."""
+    return sorted({name for root in POOL_ROOTS for name in await names_below(client, root)})
+
+
 async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
     """Return all queues with their numbers."""
-    return [(name, await Queue(client, name).stats()) for name in await names_below(client, ROOT)]
+    return [(name, await Queue(client, name).stats()) for name in await queue_names(client)]
+
+
+async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
+    """Return the inboxes of a pool that hold jobs or dead letters, by worker."""
+    root, found = f"{ROOT}{pool}@", {}
+    start = root
+    while True:
+        page = await client.range(start, range_end=f"{root[:-1]}A", limit=PAGE_KEYS, keys_only=True)  # "A" follows "@"
+        for item in page:
+            worker, _, rest = item.key.removeprefix(root).partition("/")
+            if worker not in found and rest.startswith(("ready/", "delayed/", "dead/")):
+                found[worker] = await read_counts(client, f"{pool}@{worker}")
+            start = f"{root}{worker}0" if worker in found and rest else item.key + "\0"
+        if not page.more:
+            return found
 
 
 async def claims(client: Client, queue: str) -> list[Claim]:
@@ -84,13 +112,14 @@ async def claims(client: Client, queue: str) -> list[Claim]:
     ]
 
 
-async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[QueueItem], str]:
-    """Return a page of dead letters, and the ``after`` of the next page, "" if there is none."""
+async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[tuple[QueueItem, int]], str]:
+    """Return a page of dead letters with their Unix times, and the ``after`` of the next page, "" if there is none."""
     dead = f"{ROOT}{queue}/dead/"
     page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
     records = await client.txn(then=[Get(f"{ROOT}{queue}/tries/{id_in(item.key)}") for item in page])
     letters, last = [], ""
     for place, item in enumerate(page):
         last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
-        letters.append(QueueItem(id_in(last), item.value, int(last.partition("/")[0]), tries.count, tries.error))
+        letter = QueueItem(id_in(last), item.value, int(last.partition("/")[0]), tries.count, tries.error)
+        letters.append((letter, tries.dead_at))
     return letters, last if page.more else ""

@@ -17,8 +17,9 @@ from __future__ import annotations
 import json
 import logging
 import math
+import time
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
@@ -333,6 +334,8 @@ class Job(Held):
     async def _give_back(self, tries: Tries, delay: float | None) -> None:
         """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
         store, priority = self._store, self._place.priority
+        if delay is None:
+            tries = replace(tries, dead_at=int(time.time()))
         record = Put(store.tries_key(self.id), tries.encode())
         if delay == 0:
             await self._end([record])

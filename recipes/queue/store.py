@@ -119,16 +119,20 @@ class Tries:
         error: What went wrong last.
         mod_revision: That of the record, 0 when there is none.
         running: Whether the last attempt was never settled. Without a claim this means that its consumer died.
+        dead_at: When the item became a dead letter, in Unix seconds on its consumer's clock; 0 if that is unknown.
     """
 
     count: int = 0
     error: str = ""
     mod_revision: int = 0
     running: bool = False
+    dead_at: int = 0
 
     def encode(self) -> str:
         """Return the record."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
+        if self.dead_at:
+            record["dead_at"] = self.dead_at
         return json.dumps({**record, "running": True} if self.running else record)
 
     @classmethod
@@ -138,7 +142,8 @@ class Tries:
             return cls()
         try:
             record = json.loads(item.value)
-            return cls(int(record["tries"]), str(record["error"]), item.mod_revision, "running" in record)
+            count, error_text = int(record["tries"]), str(record["error"])
+            return cls(count, error_text, item.mod_revision, "running" in record, int(record.get("dead_at", 0)))
         except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("%s is not readable, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)

@@ -193,5 +193,5 @@ async def test_refusals_of_instances_that_come_and_go_are_bounded(kv: Client, mo
     await kv.put("app", "{")
     for number in range(5):
         async with HotConfig(kv, "app", model=Older, default=Older(), instance=f"pod-{number}"):
-            await eventually(lambda number=number: kv.get(f"app@refused/pod-{number}"))
+            await eventually(lambda number=number: kv.get(f"app@refused/pod-{number}/{os.getpid()}"))
     assert [one.instance for one in await ConfigStore(kv, "app").refusals()] == ["pod-2", "pod-3", "pod-4"]

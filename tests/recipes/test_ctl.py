@@ -225,6 +225,9 @@ async def test_work(kv: Client, kvctl: Kvctl) -> None:
         await job.ack()
     (pool,) = json.loads(await kvctl("work", "-w", "json"))
     assert (pool["workers"], pool["under_way"], pool["results"]) == (0, 0, 1)
+    await work.submit("dog.png", worker="cy")
+    assert " ".join((await kvctl("work", "thumbnails")).split()) == "WORKER JOB DONE NOTE ABOUT INBOX cy - - - - 1"
+    assert "@" not in await kvctl("queue")
 
 
 async def test_once(kv: Client, kvctl: Kvctl) -> None:

@@ -23,7 +23,7 @@ from recipes.console.pages import (
 from recipes.console.visit import Route
 
 ROUTES = (
-    Route("/", overview.show),
+    Route("/", overview.show, needs_cluster=False),
     Route("/keys", keys.show),
     Route("/keys/edit", edit.show, edit.change),
     Route("/keys/delete", edit.show_delete, edit.delete),

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 
 from recipes._base.arguments import author
 from recipes.config.document import format_of
+from recipes.config.reports import ConfigRefusal
 from recipes.config.store import ConfigStore
 from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
@@ -17,6 +20,9 @@ from recipes.console.wording import many, readable
 from recipes.inventory.configurations import configurations
 
 VERSIONS = 20
+IN_USE_MAX = 3
+"""Documents that a page shows besides the active one, if processes rejected that."""
+
 REFUSAL_SECONDS = 1.0
 """How long instances are given to refuse a version before the page goes on."""
 
@@ -40,7 +46,9 @@ async def show(visit: Visit) -> Page:
         "document": None if current is None else lay_out(store.show(current)),
         "history": history,
         "staged": staged,
-        "refusals": refusals,
+        "rejections": _rejections(refusals),
+        "rejecting": sum(current is not None and one.version == current.version for one in refusals),
+        "in_use": await _in_use(store, refusals),
         "lines": None,
     }
     if staged is not None and current is not None:
@@ -54,6 +62,21 @@ async def show(visit: Visit) -> Page:
         details["compared"] = compare(lay_out(store.show(before)), lay_out(store.show(after)))
         details["before"], details["after"] = before, after
     return Page("configuration.html", key, details, follows(visit, key))
+
+
+def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None, str], Counter[str]]:
+    """Count the processes of each instance by the rejected version, the version in use and the reason."""
+    grouped: defaultdict[tuple[int, int | None, str], Counter[str]] = defaultdict(Counter)
+    for one in refusals:
+        grouped[one.version, one.using, one.reason.rstrip(".")][one.instance] += 1
+    return grouped
+
+
+async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict[int, str]:
+    """Return the documents that processes use instead of the active one, by version."""
+    versions = Counter(one.using for one in refusals if one.using).most_common(IN_USE_MAX)
+    kept = await asyncio.gather(*(store._kept(version) for version, _ in versions))
+    return {entry.version: lay_out(store.show(entry)) for entry in kept if entry is not None}
 
 
 def follows(visit: Visit, key: str) -> tuple[Follow, ...]:
@@ -91,7 +114,7 @@ async def told(visit: Visit, version: int, done: str) -> Done:
     refusals = await store_of(visit).wait_refusals(version, seconds=REFUSAL_SECONDS)
     text = f"{done} It is version {version}."
     if refusals:
-        text += f" {many(len(refusals), 'instance')} refused it and stay with what they had: {refusals[0].reason}"
+        text += f" It was rejected by {many(len(refusals), 'process', 'processes')}: {refusals[0].reason}"
     return Done(text, address_of(visit))
 
 
@@ -108,7 +131,7 @@ async def change(visit: Visit) -> Page | Done:
         )
         if question is not None:
             return question
-        return await told(visit, await store.promote(who=who(visit)), "All instances have it now.")
+        return await told(visit, await store.promote(who=who(visit)), "It is promoted to all instances.")
     if visit.form.text("do") == "abort":
         await store.abort(who=who(visit))
         return Done("The staged release is withdrawn. Its instances go back to what all others use.", address_of(visit))

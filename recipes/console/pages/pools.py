@@ -7,8 +7,8 @@ from recipes.console.applications import elsewhere
 from recipes.console.paging import paged
 from recipes.console.visit import Page, Visit
 from recipes.inventory.layout import RecipeKind
-from recipes.inventory.pools import pool_names, read_pool
-from recipes.inventory.work_queues import ROOT, read_counts
+from recipes.inventory.pools import read_pool
+from recipes.inventory.work_queues import ROOT, inboxes, pool_names, read_counts
 
 
 async def show(visit: Visit) -> Page:
@@ -29,5 +29,6 @@ async def show(visit: Visit) -> Page:
         "counts": await read_counts(client, name),
         "ages": await ages(visit, (job.fencing_token for jobs in by_worker.values() for job in jobs)),
         "by_worker": by_worker,
+        "inboxes": await inboxes(client, name),
     }
     return Page("pool.html", name, details, (visit.below(f"work/{name}/"), visit.below(f"{ROOT}{name}/")), every=5.0)

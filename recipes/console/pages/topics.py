@@ -10,12 +10,13 @@ from recipes.console import values
 from recipes.console.applications import elsewhere
 from recipes.console.paging import paged
 from recipes.console.visit import Follow, Page, Visit
+from recipes.groupsubscriber.deadletters import DeadLetter, DeadLetters
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
 from recipes.subscriber import TopicKeys
 
 LATEST = 10
-"""Messages that a page shows."""
+"""Messages that a page shows, and dead letters of each group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +60,19 @@ async def show(visit: Visit) -> Page:
         shards(visit.recipes, keys),
         visit.recipes.range(keys.messages, prefix=True, sort_by="mod", descending=True, limit=LATEST),
     )
+    groups = _groups(states, await lost_by_group(visit.recipes, keys, {state.group for state in states}))
     details = {
         "topic": topic,
-        "groups": _groups(states, await lost_by_group(visit.recipes, keys, {state.group for state in states})),
+        "groups": groups,
+        "dead": {group.name: await _dead_letters(visit, keys, group.name) for group in groups if group.dead},
         "latest": [(item, values.brief(item.value)) for item in latest],
     }
     return Page("topic.html", name, details, _follows(visit, f"{name}/"), every=5.0)
+
+
+async def _dead_letters(visit: Visit, keys: TopicKeys, group: str) -> list[tuple[DeadLetter, str]]:
+    letters = await DeadLetters(visit.recipes, keys, group).read(limit=LATEST, timeout=None)
+    return [(letter, values.brief(letter.message.value)) for letter in letters]
 
 
 def _follows(visit: Visit, rest: str) -> tuple[Follow, ...]:

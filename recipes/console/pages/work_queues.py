@@ -14,8 +14,7 @@ from recipes.console.wording import many, readable
 from recipes.errors import NotHeldError
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.leases import lives_of
-from recipes.inventory.names import names_below
-from recipes.inventory.work_queues import ROOT, claims, dead_letters, read_counts
+from recipes.inventory.work_queues import ROOT, claims, dead_letters, queue_names, read_counts
 from recipes.queue import Queue
 
 
@@ -23,7 +22,7 @@ async def show(visit: Visit) -> Page:
     """Show all queues, or one with what it gave up."""
     name = visit.query.text("queue")
     if not name:
-        names, pager = paged(visit, await names_below(visit.recipes, ROOT))
+        names, pager = paged(visit, await queue_names(visit.recipes))
         listed = [(name, await read_counts(visit.recipes, name)) for name in names]
         others = [] if listed else await elsewhere(visit, RecipeKind.QUEUE)
         return Page(
@@ -41,7 +40,7 @@ async def show(visit: Visit) -> Page:
         "after": after,
         "queue": name,
         "counts": counts,
-        "dead": [(item, values.brief(item.value)) for item in dead],
+        "dead": [(item, values.brief(item.value), dead_at) for item, dead_at in dead],
         "claimed": claimed,
         "ages": await ages(visit, (claim.revision for claim in claimed)),
         "lives": await lives_of(visit.recipes, (claim.lease_id for claim in claimed)),
@@ -71,7 +70,7 @@ async def change(visit: Visit) -> Page | Done:
         return question
     count = 0
     while letters := (await dead_letters(visit.recipes, name, after if wanted else ""))[0]:
-        for letter in [letter for letter in letters if wanted in ("", letter.id)]:
+        for letter in [letter for letter, _ in letters if wanted in ("", letter.id)]:
             try:
                 await queue.discard(letter)
                 count += 1

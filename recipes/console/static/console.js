@@ -39,7 +39,7 @@ function take(change) {
     if (region) morphRegion(region, fresh);
     main().dataset.digest = "old"; // that of the page as it was loaded says nothing any more
   }
-  if (change.connected === false) warn("The console does not answer. This page shows what was there before.");
+  if (change.connected === false) warn("The console is unreachable. This page is out of date.");
   else if (change.problem) warn(`This page is not current: ${change.problem}`);
   else warn("");
   settle();

@@ -10,6 +10,7 @@ from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.layout import RecipeKind
 from recipes.inventory.pools import pools, read_pool
+from recipes.inventory.work_queues import inboxes
 from recipes.work import Work
 
 Record = dict[str, Json]
@@ -22,8 +23,9 @@ def run(invocation: Invocation) -> None:
         counts = ("workers", "under_way", "ready", "delayed", "dead", "results")
         show(invocation, listed(invocation, RecipeKind.POOL, _pools), ("pool", *counts))
     else:
-        columns = ("worker", "job", "done", "note", "about")
-        show(invocation, listed(invocation, RecipeKind.POOL, lambda client: _workers(client, name), name), columns)
+        records = listed(invocation, RecipeKind.POOL, lambda client: _workers(client, name), name)
+        inbox = ["inbox"] if any(record["inbox"] for record in records) else []
+        show(invocation, records, ("worker", "job", "done", "note", "about", *inbox))
 
 
 def delete(invocation: Invocation) -> None:
@@ -60,9 +62,14 @@ async def _workers(client: Client, name: str) -> list[Record]:
         for progress in jobs
     ]
     busy = {progress.worker for progress in jobs}
+    held = {
+        worker: counts.waiting + counts.later + counts.in_work + counts.failed
+        for worker, counts in (await inboxes(client, name)).items()
+    }
     records += [
-        {"worker": worker, "job": None, "done": None, "note": None, "about": about}
-        for worker, about in workers.items()
-        if worker not in busy
+        {"worker": worker, "job": None, "done": None, "note": None, "about": workers.get(worker)}
+        for worker in {*workers, *held} - busy
     ]
+    for record in records:
+        record["inbox"] = held.get(str(record["worker"]), 0)
     return sorted(records, key=lambda record: (str(record["worker"]), str(record["job"])))

@@ -216,7 +216,7 @@ def test_concerns_come_and_go(browser: Browser, url: str, store: Client, namespa
     ):
         browser.see("All is well", "1 service")
         with browser.comes(
-            f"1 instance refused the configuration {shop}config/app",
+            f"1 process rejected the configuration {shop}config/app",
             f"1 item failed in mail of {shop}",
             f"Service web of {shop} is not up",
         ):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, closing
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -13,8 +14,11 @@ from recipes.console.connection import Connection
 from recipes.console.live import follow
 from recipes.console.options import Options
 from recipes.console.pages import keys
+from recipes.console.server import Console
 from recipes.console.visit import Page, Visit
 from recipes.console.visitors import Visitors
+from recipes.testing import EmbeddedNode
+from tests.recipes.console.people import Person
 
 pytestmark = pytest.mark.asyncio
 
@@ -50,7 +54,21 @@ async def test_pages_say_at_once_that_the_cluster_is_away(kv: Client, endpoint: 
         async with asyncio.timeout(60), aclosing(follow(keys.show, visit, "")) as changes:
             assert "regions" in await anext(changes)
             monitor.silence.set()
-            assert await anext(changes) == {"problem": "the cluster does not answer"}
+            assert await anext(changes) == {"problem": "the cluster is unreachable"}
             assert "regions" in await anext(changes)  # it did answer after all
     finally:
         await visitors.close()
+
+
+async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable() -> None:
+    async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=30), Options(port=0)) as console:
+        assert "unreachable" not in await Person(console.url).get("/")
+        host, port = urlsplit(console.url).netloc.split(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        with closing(writer):
+            writer.write(f"GET /events?view=:/ HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode())
+            async with asyncio.timeout(60):
+                await reader.readuntil(b"Response time")
+                await asyncio.to_thread(node.stop)
+                await reader.readuntil(b"<h1>The cluster is unreachable</h1>")
+                assert b"Response time" not in await reader.readline()

@@ -31,14 +31,17 @@ from recipes import (
     Topic,
     Work,
 )
+from recipes.config import reports
 from recipes.console.server import Console
 from recipes.cron.report import RunReport
 from recipes.inventory.services import instances
 from tests.recipes.console.people import Person
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
 SECONDS = 60
+TIME = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d UTC"
 
 Open = Callable[..., Awaitable[str]]
 
@@ -230,13 +233,16 @@ async def test_queues(kv: Client, ann: Person, look: Open) -> None:
     await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"])
     async with queue.consumer(ttl=600, owner="mailer") as jobs:
         for _ in range(3):
-            await (await jobs.claim(timeout=SECONDS)).nack("no such <i>user</i>")
+            await (await jobs.claim(timeout=SECONDS)).nack("no such <i>user</i>\r\n  at line 2\n")
         await jobs.claim(timeout=SECONDS)
         assert "3 items failed too often" in await look("/queues")
         page = await look("/queues", queue="mail")
-        assert "to <b>ada</b> no such <i>user</i> 1 Put back Drop" in page
         assert "mailer" in page
-        ids = [item.id for item in await queue.dead_letters()]
+        letters = await queue.dead_letters()
+        ids = [item.id for item in letters]
+        for item in letters:
+            assert re.search(f"{item.id} {item.text} {TIME} 1 no such <i>user</i> at line 2 Put back Drop", page)
+        assert "user&lt;/i&gt;\n  at line 2</pre>" in ann.body
         await ann.send(ann.form("/queues"), retry=ids[0])
         assert "1 item put back" in ann.text
         await ann.send(ann.form("/queues"), drop=ids[1])
@@ -247,6 +253,57 @@ async def test_queues(kv: Client, ann: Person, look: Open) -> None:
         await ann.send(ann.form("/queues"), sure="mail")
         assert await queue.dead_letters() == []
         assert (await queue.stats()).ready == 2
+
+
+async def test_dead_letters_of_a_consumer_group(kv: Client, look: Open) -> None:
+    orders = Topic(kv, "orders")
+    await orders.publish("order <1>")
+    async with orders.consume("billing", shards=1, tries=1, ttl=600) as group:
+        await (await group.next(timeout=SECONDS)).failed("declined\nby the bank")
+        (letter,) = await group.dead_letters()
+    row = f"{re.escape(letter.message.id)} order <1> {TIME} 1 declined by the bank"
+    assert re.search(row, await look("/topics", topic="orders"))
+
+
+async def test_inboxes_are_shown_with_their_pool_and_not_as_queues(
+    kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.inventory.work_queues.PAGE_KEYS", 2)
+    work = Work(kv, "thumbnails")
+    await Queue(kv, "mail@eu").put("not an inbox")
+    for worker in ("ada", "ada", "ada", "ada-2"):
+        await work.submit("cat.png", worker=worker)
+    await kv.put("queues/thumbnails@idle/skip", "")
+    async with work.worker("ada", ttl=600):
+        page = await look("/queues")
+        assert ("mail@eu" in page, "thumbnails@" in page) == (True, False)
+        rows = (await look("/work", pool="thumbnails")).partition("Inbox Waiting In work Failed ")[2]
+        assert rows == "ada-2 not running 1 0 0 ada 3 0 0 "
+
+
+@pytest.mark.parametrize("first_is", ["published", "put"])
+async def test_a_rejected_configuration_shows_what_processes_use(
+    kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch, first_is: str
+) -> None:
+    store = ConfigStore(kv, "config/app", secrets=[("pin",)])
+    await store.publish('{"size": 1, "pin": 987654}')
+    if first_is == "put":
+        await kv.put("config/app", '{"size": 1,  "pin": 987654}')
+    async with HotConfig(kv, "config/app", model=dict[str, int], instance="web") as config:
+        first = config.version
+        assert f"Version {first} is active" in await look("/configurations", key="config/app")
+        await kv.put("config/app", '{"size": "large"}')
+        await eventually(store.refusals)
+        (refusal,) = await store.refusals()
+        monkeypatch.setattr(reports, "os", SimpleNamespace(getpid=lambda: 1))
+        async with HotConfig(kv, "config/app", model=dict[str, int], instance="web"):  # on the same host
+            await eventually(lambda: kv.get("config/app@refused/web/1"))
+    page = await look("/configurations", key="config/app")
+    assert f"Rejected by 2 processes. Version {refusal.version} was stored" in page
+    assert f"2 processes rejected version {refusal.version} and kept version {first}" in page
+    assert "On web (2)." in page
+    assert re.search(f'In use: version {first} [^R]*"size": 1.* Rejected: version {refusal.version} .*large', page)
+    assert "987654" not in page
 
 
 async def test_a_timetable_shows_exit_codes_and_output(kv: Client, look: Open) -> None:
@@ -317,7 +374,7 @@ async def test_a_configuration_is_published_staged_and_put_back(kv: Client, ann:
         await config.wait_for(lambda now: now["size"] == 3, timeout=SECONDS)
         await ann.send(ann.form("/configurations"), do="promote")
         await ann.send(ann.form("/configurations"))
-        assert "All instances have it now" in ann.text
+        assert "It is promoted to all instances" in ann.text
         current = await store.current()
         assert current is not None
         assert (current.document, current.action.value) == ('{"size": 3}', "promote")

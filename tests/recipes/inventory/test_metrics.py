@@ -12,8 +12,9 @@ import pytest_asyncio
 from prometheus_client import CollectorRegistry, generate_latest
 from pydantic import BaseModel
 
-from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic
+from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic, Work
 from recipes.console.applications import application_concerns
+from recipes.inventory.layout import RecipeKind
 from recipes.inventory.metrics import RecipeCollector
 from recipes.inventory.survey import Survey
 from recipes.testing import EmbeddedNode
@@ -88,6 +89,20 @@ async def test_queues(kv: Client, exported: Exported, namespace: str, inner: str
         await (await idle).ack()
     await queue.put("due soon: no write announces it", delay=1.5)
     await exported.reach("queue_items", 1, 1, 0, 0)
+
+
+async def test_inboxes_count_toward_the_queue_of_their_pool(kv: Client, exported: Exported) -> None:
+    work = Work(kv, "thumbnails", max_tries=1)
+    await Queue(kv, "mail@eu").put("not an inbox")
+    await work.submit("cat.png", worker="ada")
+    await work.submit("dog.png", worker="bob")
+    async with work.worker("ada", ttl=600) as ada:
+        await (await ada.next(timeout=SECONDS)).nack("no such file")
+        await exported.reach("queue_items", 1, 0, 0, 1, name="thumbnails")
+    await eventually(lambda: not exported.survey.catalog.all(RecipeKind.POOL))
+    await exported.reach("queue_items", 1, 1, state="waiting")
+    assert exported.values("queue_items", name="mail@eu", state="waiting") == [1]
+    assert b"thumbnails@" not in generate_latest(exported.registry)
 
 
 async def test_consumer_groups(kv: Client, exported: Exported, namespace: str) -> None:
