@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable
 
-from kvserver.proto.conventions import EVERY_KEY
+from kvserver.proto.conventions import EVERY_KEY, exclusive_end
 
 
 class KeyRanges:
@@ -27,7 +27,7 @@ class KeyRanges:
         self._ends: list[bytes | None] = []
         """The end of the range that begins at the same place of ``_starts``; None: it has no end."""
         for start, end in sorted(
-            ((key, None if range_end == EVERY_KEY else range_end or key + b"\0") for key, range_end in ranges),
+            ((key, exclusive_end(key, range_end)) for key, range_end in ranges),
             key=_by_start,
         ):
             if self._starts:

@@ -17,7 +17,7 @@ from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.records import body_of, parse_key_value, without_values
 from kvserver.mvcc.requests import Header
 from kvserver.mvcc.store import Store
-from kvserver.proto.conventions import EVERY_KEY, varint
+from kvserver.proto.conventions import exclusive_end, varint
 from kvserver.proto.rpc_pb2 import RangeRequest
 
 FIRST_KEYS = 10
@@ -48,7 +48,7 @@ class RangeCursor:
         self._check_kept()
         self._head = header(store.revision)
         self._key = request.key
-        self._end = None if request.range_end == EVERY_KEY else request.range_end or request.key + b"\0"
+        self._end = exclusive_end(request.key, request.range_end)
         self._chunk_bytes = chunk_bytes
         self._keys_only = request.keys_only
         self._count_only = request.count_only

@@ -34,7 +34,7 @@ from kvserver.mvcc.records import (
 )
 from kvserver.mvcc.revision_log import CHUNK_ENTRIES, Entry
 from kvserver.mvcc.versions import Versions
-from kvserver.proto.conventions import EVERY_KEY, varint
+from kvserver.proto.conventions import exclusive_end, varint
 from kvserver.proto.kv_pb2 import KeyValue
 
 T = TypeVar("T")
@@ -70,11 +70,6 @@ class NoLeases:
 _ALL = RangeOptions()
 
 
-def _end(key: bytes, range_end: bytes) -> bytes | None:
-    """Return the first key behind a range as it is asked for; None if there is none."""
-    return None if range_end == EVERY_KEY else range_end or key + b"\0"
-
-
 class Store(Versions):
     """The key-values of a member and their history."""
 
@@ -97,7 +92,7 @@ class Store(Versions):
         """Return about how many records a range would touch, to choose between ``range`` and ``range_slices``."""
         if not range_end:
             return 1
-        end = _end(key, range_end)
+        end = exclusive_end(key, range_end)
         changes = 0
         if options.revision > 0 or self._suspended:
             for _, entry in self.entries_from((options.revision if options.revision > 0 else self.revision) + 1):
@@ -149,7 +144,7 @@ class Store(Versions):
             record = self.get(key) if revision == self._current else self.get_at(key, revision)
             found = [] if record is None else [record]
             return self._shaped(found, len(found), options)
-        end = _end(key, range_end)
+        end = exclusive_end(key, range_end)
         if revision == self._current and not self._suspended:
             count = self._order.count(key, end)
             wanted = options.fetched_of(count)
@@ -328,7 +323,7 @@ class Store(Versions):
         """Delete [key, range_end); return the records deleted, in key order."""
         if not range_end:
             return self.delete_keys((key,))
-        end = _end(key, range_end)
+        end = exclusive_end(key, range_end)
         keys = self._order.range(key, end)
         if not keys:
             return []
@@ -409,7 +404,7 @@ class Store(Versions):
 
     def delete_range_slices(self, key: bytes, range_end: bytes) -> Iterator[list[bytes]]:
         """Delete [key, range_end) in the open txn, a slice a step; yield the records deleted, in key order."""
-        end = _end(key, range_end)
+        end = exclusive_end(key, range_end)
         while keys := self._order.range(key, end, SLICE_KEYS):
             yield self._delete_in_order(keys)
 

@@ -42,3 +42,8 @@ def prefix_end(prefix: bytes) -> bytes:
     """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,)) if stem else EVERY_KEY
+
+
+def exclusive_end(key: bytes, range_end: bytes) -> bytes | None:
+    """Return the first key after the range of a request; None if the range has no upper bound."""
+    return None if range_end == EVERY_KEY else range_end or key + b"\0"

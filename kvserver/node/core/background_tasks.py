@@ -20,13 +20,10 @@ from kvserver.node.core.auto_compaction import AutoCompactor
 from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_users, next_version
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
-from kvserver.node.core.transport import Done, Result
+from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import CompactionRequest, LeaseRevokeRequest, Member
 
 log = logging.getLogger(__name__)
-
-Propose = Callable[[bytes, bytes, object, Done | None], None]
-"""Kind, serialized request, request, completion."""
 
 
 class BackgroundTasks:

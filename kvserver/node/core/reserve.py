@@ -23,7 +23,7 @@ from kvserver.mvcc import Store
 from kvserver.mvcc.records import decode, key_of
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation
 from kvserver.node.core.space import Budget
-from kvserver.proto.conventions import EVERY_KEY
+from kvserver.proto.conventions import exclusive_end
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 _KEY_OVERHEAD_BYTES = 200
@@ -87,7 +87,7 @@ def _frees(store: Store, deletes: list[DeleteRangeRequest], wanted_bytes: int) -
     """Return whether the deletes remove at least one key, and at least so many bytes."""
     seen: set[bytes] = set()
     for request in deletes:
-        end = None if request.range_end == EVERY_KEY else request.range_end or request.key + b"\0"
+        end = exclusive_end(request.key, request.range_end)
         with closing(store.record_slices(request.key, end, store.revision)) as slices:
             for records in slices:
                 for record in records:

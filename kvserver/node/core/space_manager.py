@@ -10,7 +10,6 @@ when there is room again. Which writes are rejected is decided by ``admission`` 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from math import ceil
 
 from kvserver import limits
@@ -20,13 +19,11 @@ from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.space import Budget, Usage
 from kvserver.node.core.state_machine import StateMachine
-from kvserver.node.core.transport import Done, Result
+from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest
 
 log = logging.getLogger(__name__)
 
-Propose = Callable[[bytes, bytes, object, Done | None], None]
-"""Kind, serialized request, request, completion."""
 
 _STEP_MIN = 0.1
 """The smallest part of the kept revisions that one compaction drops, so that few of them relieve the pressure."""

@@ -26,6 +26,9 @@ Result = bytes | list[bytes] | KvError
 Done = Callable[[Result], None]
 """The completion of a request, whether a client or another member made it: called once, with the result."""
 
+Propose = Callable[[bytes, bytes, object, Done | None], None]
+"""Kind, serialized request, request, completion."""
+
 
 def whole(response: bytes | list[bytes]) -> bytes:
     """Return a serialized response in one piece."""
