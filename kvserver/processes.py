@@ -30,8 +30,10 @@ def run_server_loop(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
-def on_stop_signals(stop: Callable[[signal.Signals], object]) -> Callable[[], None]:
+def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool = False) -> Callable[[], None]:
     """Have the running loop call ``stop`` for SIGINT, SIGTERM and Ctrl-Break; only in the main thread.
+
+    With ``sigquit`` also for SIGQUIT, the stop signal of container images such as nginx and php-fpm.
 
     Returns:
         A function that gives the signals back, as the end of the loop does too.
@@ -54,7 +56,7 @@ def on_stop_signals(stop: Callable[[signal.Signals], object]) -> Callable[[], No
         polling.add_done_callback(lambda _: taken.close())
         taken.callback(polling.cancel)
     else:
-        for number in (signal.SIGINT, signal.SIGTERM):
+        for number in (signal.SIGINT, signal.SIGTERM, *([signal.SIGQUIT] if sigquit else [])):
             loop.add_signal_handler(number, stop, number)
             taken.callback(loop.remove_signal_handler, number)
     return taken.close

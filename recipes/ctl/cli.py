@@ -19,6 +19,7 @@ from recipes.ctl.core.commands import Command, UnknownCommandError
 from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.invocation import Invocation, system_environ, system_streams
+from recipes.ctl.core.startup import fork_if_init, restore_locale
 from recipes.ctl.tree import build
 
 EXIT_BY_SIGINT = 130
@@ -51,6 +52,8 @@ def main(
     """
     if argv is None:
         gc.set_threshold(YOUNG_OBJECTS)
+        fork_if_init()
+        restore_locale()
     arguments = list(sys.argv[1:] if argv is None else argv)
     own = system_streams() if stdin is None or stdout is None or stderr is None else (stdin, stdout, stderr)
     streams = (stdin or own[0], stdout or own[1], stderr or own[2])

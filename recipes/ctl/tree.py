@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands, undelete_command
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, KILL_AFTER, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
 
 SECOND = 10**9
@@ -19,6 +19,7 @@ _TURN_FLAGS = (
     Flag("timeout", 0, "wait no longer than this: exit code 75 then (for ever when not given)", kind=DURATION),
     Flag("keep-running", False, "let the command run on after a loss, as etcdctl does"),
     KILL_AFTER,
+    STOP_SIGNAL,
 )
 
 GLOBAL_FLAGS = (

@@ -393,6 +393,7 @@ def comparable_help(text: str) -> str:
     text = re.sub(
         r"(?m)^  (cluster|make-mirror|completion|undelete) .*\n|^ +--(once|stop-on-loss|data-dir) .*\n", "", text
     )
-    text = re.sub(r"(?m)^ +--(owner|try|timeout|keep-running|kill-after) .*\n|^ +--ttl .*leader's.*\n", "", text)
+    text = re.sub(r"(?m)^ +--(owner|try|timeout|keep-running|kill-after|stop-signal) .*\n", "", text)
+    text = re.sub(r"(?m)^ +--ttl .*leader's.*\n", "", text)
     text = re.sub(r"(?<=\S)  +", "  ", text)  # how wide the columns are
     return before * before.startswith(("Error: ", "Unknown help topic")) + found + text

@@ -48,7 +48,8 @@ def run(invocation: Invocation) -> None:
             "give --cert-file and --key-file, or put a proxy with TLS before it"
         )
     try:
-        run_server_loop(_serve(invocation, connection, options))
+        with invocation.background_log():
+            run_server_loop(_serve(invocation, connection, options))
     except OSError as error:
         raise cannot_listen(host, port, error) from None
 
@@ -108,7 +109,7 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
 async def _serve(invocation: Invocation, connection: Connection, options: Options) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    on_stop_signals(lambda _: stop.set())
+    on_stop_signals(lambda _: stop.set(), sigquit=True)
     async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
         if invocation.flags.on("attached"):
             threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()

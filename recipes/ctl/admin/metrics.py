@@ -37,7 +37,7 @@ def run(invocation: Invocation) -> None:
     if invocation.words:
         raise bad_args("metrics takes no arguments: --listen says where it listens")
     invocation.read_environment()
-    with ExitStack() as stack:
+    with invocation.background_log(), ExitStack() as stack:
         sockets = []
         if invocation.flags.text("listen"):
             host, port = listen_address(invocation)
@@ -74,7 +74,7 @@ async def _serve(
     invocation: Invocation, survey: Survey, registry: CollectorRegistry, sockets: list[socket.socket]
 ) -> None:
     stop = asyncio.Event()
-    on_stop_signals(lambda _: stop.set())
+    on_stop_signals(lambda _: stop.set(), sigquit=True)
     application = Application(
         [("/metrics", ScrapeHandler), ("/", RedirectHandler, {"url": "metrics", "permanent": False})],
         registry=registry,

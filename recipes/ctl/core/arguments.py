@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import signal
+
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
+
+STOP_SIGNALS = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 
 
 def split_program(invocation: Invocation) -> tuple[list[str], list[str]]:
@@ -20,6 +24,18 @@ def seconds_of(invocation: Invocation, flag: str, *, zero: bool = True) -> float
     if seconds < 0 or not (seconds or zero):
         raise bad_args(f"--{flag} {seconds:g}s: give {'0 or more' if zero else 'more than 0'}, such as 5s")
     return seconds
+
+
+def stop_signal_of(invocation: Invocation) -> int:
+    """Return ``--stop-signal``, 0 if it is not given; raise a ``CommandError`` if it is no such signal."""
+    text = invocation.flags.text("stop-signal") if invocation.flags.has("stop-signal") else ""
+    if not text:
+        return 0
+    known = {name: int(number) for name in STOP_SIGNALS if (number := getattr(signal, f"SIG{name}", 0))}
+    for name, number in known.items():
+        if text.upper() in (name, f"SIG{name}", str(number)):
+            return number
+    raise bad_args(f"--stop-signal {text}: give one of {', '.join(known)}")
 
 
 def pairs_of(invocation: Invocation, flag: str) -> dict[str, str]:

@@ -67,6 +67,9 @@ class Flag:
 
 
 KILL_AFTER = Flag("kill-after", 30 * 10**9, "how long a program has between SIGTERM and SIGKILL", kind=DURATION)
+STOP_SIGNAL = Flag(
+    "stop-signal", "", "the signal that stops a program instead of SIGTERM, such as QUIT; stops kvctl too"
+)
 
 
 class FlagSet:

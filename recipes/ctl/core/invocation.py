@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext, redirect_stderr
 from typing import TYPE_CHECKING, BinaryIO
 
 from kvserver.inputs import read_line
@@ -20,6 +21,7 @@ from recipes.ctl.core.flags import FlagError, FlagSet
 from recipes.ctl.core.gotext import raw
 
 if TYPE_CHECKING:
+    from recipes.ctl.core.log import BackgroundLog
     from recipes.ctl.core.printers.base import Printer
     from recipes.ctl.core.programs import Program
     from recipes.ctl.core.transport import Client
@@ -54,6 +56,7 @@ class Invocation:
         self.environ = environ
         self._client: Client | None = None
         self._printer: Printer | None = None
+        self._log: BackgroundLog | None = None
         self._environment_read = False
         if flags.has("namespace") and "namespace" not in flags.given and environ.get("KVCTL_NAMESPACE"):
             flags.set("namespace", environ["KVCTL_NAMESPACE"])
@@ -76,9 +79,25 @@ class Invocation:
 
     def complain(self, text: str) -> None:
         """Print a line on standard error."""
+        if (log := self._log) is not None:
+            log.write(text + "\n")
+            return
         self.stdout.flush()
         self.stderr.write(raw(text) + b"\n")
         self.stderr.flush()
+
+    @contextmanager
+    def background_log(self) -> Iterator[None]:
+        """Keep :meth:`complain`, logging and warnings from blocking in the body; for every long-running command."""
+        from recipes.ctl.core.log import BackgroundLog
+
+        is_own = self.stderr is getattr(sys.stderr, "buffer", None)
+        with BackgroundLog(self.stderr) as log, redirect_stderr(log) if is_own else nullcontext():
+            self._log = log
+            try:
+                yield
+            finally:
+                self._log = None
 
     def printer(self) -> Printer:
         """Return the printer of ``--write-out``.

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import io
+import select
+import sys
 import time
 
 from kvserver.proto import rpc_pb2
@@ -89,11 +92,22 @@ def keep_alive(invocation: Invocation) -> None:
                 raise CommandError(EXIT_BAD_CONNECTION, NOT_FOUND_TEXT)
             invocation.line(f"lease {lease_id:016x} expired or revoked.")
             return
-        invocation.printer().lease_keep_alive(response)
+        if once or not _is_output_stalled(invocation):
+            invocation.printer().lease_keep_alive(response)
+            invocation.stdout.flush()
         if once:
             return
-        invocation.stdout.flush()
         client.wait(lambda: False, time.monotonic() + response.TTL / 3)
+
+
+def _is_output_stalled(invocation: Invocation) -> bool:
+    """Return whether printing would block, and so stop the renewals."""
+    if sys.platform == "win32":
+        return False
+    try:
+        return not select.select([], [invocation.stdout], [], 0)[1]
+    except io.UnsupportedOperation:  # a stream in memory
+        return False
 
 
 def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.LeaseKeepAliveResponse:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, nullcontext
 
-from recipes.ctl.core.arguments import seconds_of
+from recipes.ctl.core.arguments import seconds_of, stop_signal_of
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
@@ -35,6 +35,8 @@ def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *
         raise bad_args("--try does not wait, and --timeout says how long to wait: give one")
     for flag in ("timeout", "kill-after"):
         seconds_of(invocation, flag)  # refused before the waiting
+    if stop_signal_of(invocation) and (not watched or flags.on("keep-running")):
+        raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: give only one of them")
     with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
         from recipes.ctl.etcdctl.turn import Turn  # loads while the watchdog starts
 

@@ -66,7 +66,9 @@ class Turn:
         invocation = self._invocation
         try:
             invocation.client().reach(invocation.timeout)
-            asyncio.run(self._take(_config(invocation)))
+            config = _config(invocation)
+            with invocation.background_log():
+                asyncio.run(self._take(config))
         except StoppedBySignalError:
             raise CommandError(EXIT_ERROR, CANCELLED_TEXT) from None
         except SessionLostError:

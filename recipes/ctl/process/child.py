@@ -83,6 +83,7 @@ class Child:
     Attributes:
         pid: Its process id; 0 if it has not begun.
         stopped: Whether it was asked to end.
+        stop_signal: Replaces the stop signal that it was started with, unless 0.
         quiet: Whether it is a helper of kvctl, for which signals are not meant.
         interactive: Whether a terminal is its input and output.
         begun: Set when the start is over, well or not.
@@ -93,7 +94,7 @@ class Child:
         self, name: str, number: int, send: Callable[[Message], None], held: Held | None, output: OutputRelay
     ) -> None:
         self.name = name
-        self.pid = 0
+        self.pid = self.stop_signal = 0
         self.stopped = self.quiet = self.interactive = False
         self.begun = asyncio.Event()
         self.gone = asyncio.Event()
@@ -106,10 +107,10 @@ class Child:
         self._timer: asyncio.TimerHandle | None = None
 
     def stop(self) -> None:
-        """Send SIGTERM to all its processes, once, and kill them after ``kill_after``."""
+        """Send the stop signal to all its processes, once, and kill them after ``kill_after``."""
         if not self.gone.is_set():
             self.stopped = True
-            self._send(("stop", self._number))
+            self._send(("stop", self._number, self.stop_signal))
 
     def send_signal(self, number: int, to_group: bool = False) -> None:
         """Send a signal to the program, or to its process group."""

@@ -32,4 +32,5 @@ def supervised(
         except RecipeError as error:
             raise CommandError(EXIT_KVCTL_FAILED, str(error)) from None
 
-    return connected(invocation, run)
+    with invocation.background_log():
+        return connected(invocation, run)

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 
 from kvserver.processes import on_stop_signals
@@ -27,11 +27,15 @@ class JobControl:
     Args:
         pass_on: Sends a signal to the programs, to their whole groups if told so; returns whether there are any.
         on_stop: Called with a signal that asks kvctl to end.
+        stop_signals: Those that do, beside SIGINT, SIGTERM and SIGQUIT.
     """
 
-    def __init__(self, pass_on: Callable[[int, bool], bool], on_stop: Callable[[int], None]) -> None:
+    def __init__(
+        self, pass_on: Callable[[int, bool], bool], on_stop: Callable[[int], None], stop_signals: Container[int]
+    ) -> None:
         self._pass_on = pass_on
         self._on_stop = on_stop
+        self._stop_signals = stop_signals
         self._loop = asyncio.get_running_loop()
         self._taken: list[int] = []
         self._terminal: int | None = None
@@ -65,10 +69,12 @@ class JobControl:
     def _take(self, number: int) -> None:
         if number == signal.SIGTSTP:
             self._suspend(os.getpid(), number)
+        elif number == signal.SIGQUIT or number in self._stop_signals:
+            self._on_stop(number)
         else:
             # What a terminal sends is for the group. The others mean "reload" to a server, and would kill its workers.
-            passed = self._pass_on(number, number in (signal.SIGQUIT, signal.SIGWINCH))
-            if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
+            passed = self._pass_on(number, number == signal.SIGWINCH)
+            if not passed and number == signal.SIGHUP:
                 self._on_stop(number)
 
     def started(self, pid: int, interactive: bool) -> None:

@@ -2,10 +2,13 @@
 
 Orders, to the watchdog::
 
-    "start", number, arguments, environ, deadline, ttl, kill_after, leaves_children     with three file descriptors
+    "start", number, arguments, environ, deadline, ttl, ending     with three file descriptors
     "extend", number, deadline
     "signal", number, signal, to_group
-    "stop", number
+    "stop", number, signal
+
+``ending`` is a tuple: stop_signal, kill_after, leaves_children, awaits_children. The signal of a stop may be 0, for
+that of the start.
 
 Reports, from the watchdog::
 

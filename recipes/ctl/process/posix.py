@@ -201,8 +201,10 @@ class ProcessTree:
         self._asked: set[int] = set()
 
     @classmethod
-    def start(cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int]) -> ProcessTree:
-        """Return a program that was started on these standard streams.
+    def start(
+        cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int], stop_signal: int
+    ) -> ProcessTree:
+        """Return a program that was started on these standard streams, and does not inherit an ignored stop signal.
 
         Raises:
             OSError: it cannot be started.
@@ -216,7 +218,7 @@ class ProcessTree:
                 file_actions=[(os.POSIX_SPAWN_DUP2, each, stream) for stream, each in enumerate(descriptors)],
                 setpgroup=0,
                 setsigmask=(),
-                setsigdef=(signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM),
+                setsigdef=(signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, stop_signal),
             )
         )
 
@@ -224,14 +226,14 @@ class ProcessTree:
         """Send a signal to the program, or to its whole group."""
         _send(-self.pid if to_group else self.pid, number)
 
-    def terminate(self) -> None:
-        """Ask the program's group to end. The others are asked when that is gone: a server ends its own in order."""
+    def terminate(self, number: int) -> None:
+        """Send the stop signal to the program's group. The others get SIGTERM later: a server ends its own in order."""
         self._find_groups()
-        self._ask({self.pid})
+        self._ask({self.pid}, number)
 
-    def _ask(self, groups: set[int]) -> None:
+    def _ask(self, groups: set[int], number: int) -> None:
         for group in groups - self._asked:
-            _send(-group, signal.SIGTERM)
+            _send(-group, number)
             _send(-group, signal.SIGCONT)
         self._asked |= groups
 
@@ -248,7 +250,7 @@ class ProcessTree:
             self._find_groups()
             self._send_all(0)
         if self._asked and self.pid not in self._groups:
-            self._ask(self._groups)
+            self._ask(self._groups, signal.SIGTERM)
         return not self._groups
 
     def release(self) -> None:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from typing import BinaryIO
 
 from kvserver.input_files import anonymous_file
+from recipes.ctl.core.log import write_unbuffered
 from recipes.ctl.core.programs import descriptor_of
 
 READ_BYTES = 65536
@@ -62,7 +63,7 @@ class OutputRelay:
                     with self._lock:
                         self.tail = (self.tail + data)[-self._tail_bytes :]
                 if stream is not None:
-                    _write(stream, data)
+                    write_unbuffered(stream, data)
                 self._writing.discard(source)
         except OSError:  # nobody takes the output; the program learns that from its closed pipe
             self._writing.discard(source)
@@ -77,11 +78,3 @@ class OutputRelay:
             _, pending = await asyncio.wait(self._copies, timeout=LATE_OUTPUT_SECONDS)
             if not pending or not self._writing:
                 return
-
-
-def _write(stream: BinaryIO, data: bytes) -> None:
-    if (descriptor := descriptor_of(stream)) is None:
-        stream.write(data)
-        return
-    while data:  # past the stream's buffer, for whose lock the loop would have to wait
-        data = data[os.write(descriptor, data) :]

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self, TypedDict, TypeVar, Unpack
 
+from recipes.ctl.core.arguments import stop_signal_of
 from recipes.ctl.core.exits import CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.programs import descriptor_of
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from recipes.held import Held
 
 T = TypeVar("T")
+
+SIGHUP, SIGQUIT = 1, 3
+"""As on all POSIX systems; Windows has neither."""
 
 TOKEN_VARIABLE = "KVCTL_FENCING_TOKEN"
 
@@ -43,6 +47,7 @@ class ProgramOptions(TypedDict, total=False):
         kill_after: Seconds between SIGTERM and SIGKILL.
         quiet: It is a helper, such as a check: kvctl's signals are not for it, and its output goes only into the tail.
         leaves_children: If it ends by itself, its children may go on.
+        awaits_children: It has not ended until the processes that it left in the background have.
     """
 
     environ: Mapping[str, str]
@@ -52,6 +57,7 @@ class ProgramOptions(TypedDict, total=False):
     kill_after: float
     quiet: bool
     leaves_children: bool
+    awaits_children: bool
 
 
 class StoppedBySignalError(CommandError):
@@ -66,7 +72,8 @@ class Supervisor:
 
     Args:
         invocation: Gives the streams and the environment.
-        drains: The first SIGTERM only sets ``stopping``: the command has something to do before it stops the programs.
+        drains: The first request to stop, unless it is Ctrl-C, only sets ``stopping``: the command has something to do
+            before it stops the programs.
         link: A watchdog that was started ahead of time; by default one is started with the first program.
 
     Attributes:
@@ -80,6 +87,8 @@ class Supervisor:
         self._invocation = invocation
         self._environ = _encoded(invocation.environ)
         self._drains = drains
+        self._program_signal = stop_signal_of(invocation)
+        self._stop_signals = {self._program_signal}
         self._link = link
         self._listener: threading.Thread | None = None
         self._children: dict[int, Child] = {}
@@ -87,8 +96,12 @@ class Supervisor:
         self._failure: CommandError | None = None
 
     async def __aenter__(self) -> Self:
-        self._job = JobControl(self._pass_on, self._asked_to_stop)
+        self._job = JobControl(self._pass_on, self._asked_to_stop, self._stop_signals)
         return self
+
+    def stop_at_hangup(self) -> None:
+        """Treat SIGHUP as a request to stop, also while programs run: they are short-lived, with nothing to reload."""
+        self._stop_signals.add(SIGHUP)
 
     def stop_relaying(self) -> None:
         """Let SIGHUP, Ctrl-Z and their kind act on kvctl itself again: its program is not run from here."""
@@ -138,12 +151,17 @@ class Supervisor:
             child.finish(-signal.SIGTERM)
             return child
         words, environ = self._command_line(arguments, options)
-        ending = float(options.get("kill_after", KILL_AFTER_SECONDS)), options.get("leaves_children", False)
+        ending = (
+            self._program_signal if self._program_signal and not child.quiet else int(signal.SIGTERM),
+            float(options.get("kill_after", KILL_AFTER_SECONDS)),
+            options.get("leaves_children", False),
+            options.get("awaits_children", False),
+        )
         try:
             with ExitStack() as opened:
                 streams = self._streams(options, output, opened)
                 child.interactive = os.isatty(streams[0]) and os.isatty(streams[1])
-                self._send(("start", number, words, environ, *child.lease(), *ending), streams)
+                self._send(("start", number, words, environ, *child.lease(), ending), streams)
         except OSError as error:
             raise CommandError(EXIT_KVCTL_FAILED, f"cannot start {child.name!r}: {error}") from None
         self._children[number] = child
@@ -204,11 +222,16 @@ class Supervisor:
         return bool(programs)
 
     def _asked_to_stop(self, number: int) -> None:
+        if number == self._program_signal or (number == SIGQUIT and self._program_signal):
+            number = signal.SIGTERM
         for child in self._programs():
-            if number == signal.SIGINT:  # no KILL follows: to many programs Ctrl-C means less than "end"
-                child.stopped = True
+            if number == signal.SIGINT or (number == SIGQUIT and not self._drains):
+                child.stopped = True  # no KILL follows: to many programs these two mean less than "end"
                 child.send_signal(number, to_group=True)
-            elif not self._drains or self.stopping.is_set():
+                continue
+            if number == SIGQUIT:  # the image's stop signal, so the one that its programs expect
+                child.stop_signal = SIGQUIT
+            if not self._drains or self.stopping.is_set():
                 child.stop()
         self.stop_signal = number
         self.stopping.set()

@@ -44,19 +44,24 @@ class Ward:
         deadline: When its lease may end.
         status: Its exit status once it has one, negative for a signal.
         expired: Whether the deadline came too close while it ran.
+        stop_signal: What asks it to end.
     """
 
-    def __init__(self, tree: ProcessTree, deadline: float, ttl: float, kill_after: float, leaves_children: bool):
+    def __init__(self, tree: ProcessTree, deadline: float, ttl: float, ending: tuple[int, float, bool, bool]) -> None:
         self.tree = tree
         self.deadline = deadline
         self.status: int | None = None
         self.expired = False
         self._ttl = ttl
-        self._kill_after = kill_after
-        self._leaves_children = leaves_children
+        self.stop_signal, self._kill_after, self._leaves_children, self._awaits_children = ending
         self._stop_at = NEVER
         self._terminated_at = NEVER
         self._killed_at = NEVER
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the program is still at work, itself or in the children that it is awaited for."""
+        return self.status is None or (self._awaits_children and self.status >= 0)
 
     def stop(self, moment: float) -> None:
         """Have it asked to end, at that moment at the latest."""
@@ -65,7 +70,8 @@ class Ward:
     def exited(self, status: int, now: float) -> None:
         """Take note that the program's own process has ended."""
         self.status = status
-        self.stop(now + LINGER_SECONDS)
+        if not self.is_running:
+            self.stop(now + LINGER_SECONDS)
 
     def is_over(self, now: float) -> bool:
         """Return whether nothing is left to wait for."""
@@ -79,16 +85,17 @@ class Ward:
     def tick(self, now: float) -> float:
         """Send the signals that are due; return when to look again."""
         doubt_at = self.deadline - self._ttl * TERM_SHARE
-        self.expired |= now >= doubt_at and self.status is None
+        self.expired |= now >= doubt_at and self.is_running
         term_at = min(self._stop_at, doubt_at)
         if now >= term_at and self._terminated_at == NEVER:  # once: many programs drop their work at a second TERM
             self._terminated_at = now
-            self.tree.terminate()
+            self.tree.terminate(self.stop_signal)
         kill_at = min(self._terminated_at + self._kill_after, self.deadline - self._ttl * KILL_SHARE)
         if now >= kill_at:
             self._killed_at = min(self._killed_at, now)
             self.tree.kill()
-        poll_at = NEVER if self.status is None else now + POLL_SECONDS
+        is_ending = now >= term_at or not self.is_running
+        poll_at = NEVER if self.status is None else now + (POLL_SECONDS if is_ending else SLEEP_SECONDS_MAX)
         return min(moment for moment in (term_at, kill_at, poll_at) if moment > now)
 
 
@@ -121,25 +128,29 @@ class Watchdog:
 
     def _obey(self, order: Message) -> None:
         match order:
-            case "start", int(number), list(words), dict(environ), float(end), float(ttl), float(grace), bool(leaves):
-                if tree := self._start(number, words, environ, end - ttl * TERM_SHARE):
-                    self._wards[number] = Ward(tree, end, ttl, grace, leaves)
+            case "start", int(number), list(words), dict(environ), float(end), float(ttl), tuple(ending):
+                if tree := self._start(number, words, environ, ending[0], end - ttl * TERM_SHARE):
+                    self._wards[number] = Ward(tree, end, ttl, ending)
             case "extend", int(number), float(deadline) if number in self._wards:
                 self._wards[number].deadline = deadline
             case "signal", int(number), int(signal), bool(to_group) if number in self._wards:
-                if self._wards[number].status is None:
+                if self._wards[number].is_running:
                     self._wards[number].tree.send_signal(signal, to_group)
-            case "stop", int(number) if number in self._wards:
+            case "stop", int(number), int(signal) if number in self._wards:
+                if signal:
+                    self._wards[number].stop_signal = signal
                 self._wards[number].stop(shared_time())
 
-    def _start(self, number: int, words: list[bytes], environ: dict[bytes, bytes], before: float) -> ProcessTree | None:
+    def _start(
+        self, number: int, words: list[bytes], environ: dict[bytes, bytes], stop_signal: int, before: float
+    ) -> ProcessTree | None:
         """Return the started program; None if that failed, or the order came too late."""
         descriptors = self._link.take_descriptors()
         try:
             if shared_time() >= before:
                 self._link.report("ended", number, None, True)
                 return None
-            tree = ProcessTree.start(words, environ, descriptors)
+            tree = ProcessTree.start(words, environ, descriptors, stop_signal)
         except OSError as error:
             self._link.report("failed", number, error.errno)
             return None

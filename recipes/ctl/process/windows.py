@@ -170,7 +170,9 @@ class ProcessTree:
         self._job = job
 
     @classmethod
-    def start(cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int]) -> ProcessTree:
+    def start(
+        cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int], stop_signal: int
+    ) -> ProcessTree:
         """Return a program that was started on these standard streams.
 
         Raises:
@@ -202,7 +204,9 @@ class ProcessTree:
         if self._job is not None:
             self._job.kill(STATUS_KILLED)
 
-    terminate = kill
+    def terminate(self, number: int) -> None:
+        """Kill all processes, whatever the stop signal."""
+        self.kill()
 
     def is_gone(self, *, search: bool) -> bool:
         """Return whether no process is left."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, KILL_AFTER, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 
 _SECOND = 1_000_000_000
 _TTL = Flag("ttl", 30, "seconds after which the others notice that this machine died")
 
 _CRON_LONG = """Keeps a crontab until a signal. Start it with the same file on several machines: each time
-falls to one of them. Times are in UTC unless the file sets CRON_TZ.
+falls to one of them. Times are in UTC unless the file sets CRON_TZ. SIGHUP reloads it.
 
   CRON_TZ=Europe/Berlin
   # job: backup
@@ -37,6 +37,7 @@ def cron_run() -> Command:
             Flag("dry-run", False, "check the file, print each job's name and next time, and end"),
             _TTL,
             KILL_AFTER,
+            STOP_SIGNAL,
         ),
         long=_CRON_LONG,
         bare_is_name=True,
@@ -55,6 +56,7 @@ def once_run() -> Command:
             Flag("timeout", 0, "give up with exit code 75 after waiting so long for another run", kind=DURATION),
             _TTL,
             KILL_AFTER,
+            STOP_SIGNAL,
         ),
         long=_ONCE_LONG,
         bare_is_name=True,

@@ -40,9 +40,9 @@ def on_hangup(callback: Callable[[], object]) -> None:
 
 
 async def until_stopped(work: Coroutine[None, None, T]) -> T | None:
-    """Return the result of the work; None if SIGINT or SIGTERM cancelled it."""
+    """Return the result of the work; None if SIGINT, SIGTERM or SIGQUIT cancelled it."""
     task = asyncio.create_task(work)
     if threading.current_thread() is threading.main_thread():
-        on_stop_signals(lambda _: task.cancel())
+        on_stop_signals(lambda _: task.cancel(), sigquit=True)
     await asyncio.wait({task})
     return None if task.cancelled() else task.result()

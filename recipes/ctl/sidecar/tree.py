@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, STOP_SIGNAL, Flag
 
 SIDECARS = "Beside any program"
 
@@ -71,6 +71,7 @@ def sidecar_commands() -> tuple[Command, ...]:
                 Flag("port", 0, "the program's port, also as $PORT and {port}; --port 0 for any free one"),
                 Flag("drain", 12 * _SECOND, _DRAIN, kind=DURATION),  # a template's --max-wait, and its reload
                 KILL_AFTER,
+                STOP_SIGNAL,
             ),
             long=_RUN_LONG,
             group=SIDECARS,
@@ -96,9 +97,10 @@ def sidecar_commands() -> tuple[Command, ...]:
                 Flag("wait", _SECOND, "restart when nothing has changed for so long", kind=DURATION),
                 Flag("check", "", "what a restarted program must pass: a URL, tcp://HOST:PORT, or a shell command"),
                 _CHECK_TIMEOUT,
-                Flag("start-timeout", 60 * _SECOND, "how soon a restarted program must pass the check", kind=DURATION),
+                Flag("start-timeout", 60 * _SECOND, "how soon a restarted program must be ready", kind=DURATION),
                 Flag("settle", 5 * _SECOND, "how long it must then run before the next one restarts", kind=DURATION),
                 KILL_AFTER,
+                STOP_SIGNAL,
             ),
             long=_ENV_LONG,
             group=SIDECARS,

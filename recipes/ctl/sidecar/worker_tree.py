@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, KILL_AFTER, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 
 _SECOND = 1_000_000_000
 _ID = Flag("id", "", "a name for it: nothing is added while one of this name is stored")
@@ -37,6 +37,7 @@ def _worker_flags(retry_delay: int) -> tuple[Flag, ...]:
         Flag("ttl", 10, "seconds after which others take over when kvctl or the machine dies"),
         Flag("drain", 30 * _SECOND, "how long programs may go on after SIGTERM", kind=DURATION),
         KILL_AFTER,
+        STOP_SIGNAL,
     )
 
 

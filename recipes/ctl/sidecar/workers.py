@@ -74,6 +74,7 @@ def consume(invocation: Invocation) -> None:
 def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awaitable[None]]) -> None:
     async def serve(client: Client, programs: Supervisor) -> int:
         worker = _ProgramWorker(invocation, programs)
+        programs.stop_at_hangup()
         await loop(worker, client)
         if worker.failure is not None:
             raise worker.failure

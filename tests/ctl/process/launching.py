@@ -31,9 +31,14 @@ async def launched(*command: str) -> AsyncIterator[Process]:
         await end_of(process)
 
 
+def kvctl_command(endpoint: str, *words: str) -> tuple[str, ...]:
+    """Return the command line of kvctl, with the patience that a busy machine needs."""
+    return (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, *words)
+
+
 def kvctl(endpoint: str, *words: str) -> AbstractAsyncContextManager[Process]:
-    """Return kvctl as a process, with the patience that a busy machine needs."""
-    return launched(sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, *words)
+    """Return kvctl as a process that ignores no signal, however the tests were started."""
+    return launched("env", "--default-signal", *kvctl_command(endpoint, *words))
 
 
 async def kvctl_here(endpoint: str, *words: str) -> tuple[int, str, str]:

@@ -60,4 +60,5 @@ def run(invocation: Invocation) -> None:
             tell_ready()
             await asyncio.Future()
 
-    connected(invocation, lambda client: until_stopped(serve(client)))
+    with invocation.background_log():
+        connected(invocation, lambda client: until_stopped(serve(client)))

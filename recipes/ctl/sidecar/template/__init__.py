@@ -32,4 +32,5 @@ def run(invocation: Invocation) -> None:
             elif not await until_stopped(keeper.update()):
                 raise CommandError(EXIT_ERROR, None)
 
-    connected(invocation, keep)
+    with invocation.background_log():
+        connected(invocation, keep)

@@ -1,0 +1,66 @@
+"""The log of long-running commands. A thread writes it, so a stalled reader cannot block lease renewal."""
+
+from __future__ import annotations
+
+import io
+import select
+import sys
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import BinaryIO
+
+PENDING_LINES_MAX = 10_000
+"""Lines that wait for a stalled reader; further ones are counted and dropped."""
+
+FLUSH_SECONDS_MAX = 5.0
+"""How long a stalled reader can delay the exit."""
+
+
+class BackgroundLog(io.TextIOBase):
+    """A text stream whose ``write`` never blocks or fails."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+        self._pending: SimpleQueue[str | None] = SimpleQueue()
+        self._dropped = 0
+        self._writer = threading.Thread(target=self._write_pending, name="kvctl-log", daemon=True)
+        self._writer.start()
+
+    def write(self, text: str) -> int:
+        """Queue a text, or drop it if the queue is full."""
+        if self._pending.qsize() < PENDING_LINES_MAX:
+            self._pending.put(text)
+        else:
+            self._dropped += 1
+        return len(text)
+
+    def close(self) -> None:
+        """Wait for the queued lines to be written, up to ``FLUSH_SECONDS_MAX``."""
+        if not self.closed:
+            self._pending.put(None)
+            self._writer.join(FLUSH_SECONDS_MAX)
+            super().close()
+
+    def _write_pending(self) -> None:
+        reported = 0
+        while (text := self._pending.get()) is not None:
+            if self._pending.qsize() <= 1 and (count := self._dropped - reported):  # the last may be the end marker
+                reported += count
+                text += f"{count} log lines were dropped: the reader of stderr was too slow\n"
+            try:
+                data = text.encode("utf-8", "surrogateescape")
+            except UnicodeEncodeError:
+                data = text.encode("utf-8", "backslashreplace")
+            with suppress(OSError):  # a closed pipe or a full disk: there is nowhere to report it, and work goes on
+                write_unbuffered(self._stream, data)
+
+
+def write_unbuffered(stream: BinaryIO, data: bytes) -> None:
+    """Write all data, bypassing the stream's buffer: other threads would block on its lock."""
+    raw = getattr(stream, "raw", stream)
+    while data:
+        if (count := raw.write(data)) is not None:
+            data = data[count:]
+        elif sys.platform != "win32":  # a program that shares the pipe has made it non-blocking
+            select.select([], [raw], [])

@@ -1,0 +1,53 @@
+"""What kvctl does first as a process: it undoes Python's locale coercion, and acts as init if it is PID 1.
+
+Every command loads this module, so it imports nothing that is not loaded anyway.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+
+SI_KERNEL = 0x80
+"""The ``si_code`` of a signal from the terminal."""
+
+
+def restore_locale() -> None:
+    """Give ``LC_CTYPE`` its original value, for child processes. Python replaces the C locale there (PEP 538)."""
+    if os.environ.get("LC_CTYPE") not in ("C.UTF-8", "C.utf8", "UTF-8"):
+        return
+    try:
+        with open("/proc/self/environ", "rb", buffering=0) as file:
+            original = [entry for entry in file.readall().split(b"\0") if entry.startswith(b"LC_CTYPE=")]
+    except OSError:  # without /proc, the user's value cannot be told from Python's
+        return
+    if original:
+        os.environ["LC_CTYPE"] = os.fsdecode(original[0].partition(b"=")[2])
+    else:
+        del os.environ["LC_CTYPE"]
+
+
+def fork_if_init() -> None:
+    """As PID 1 of a container, return in a child; the parent forwards signals, reaps orphans and exits with the child.
+
+    PID 1 inherits every orphan, and the kernel discards the signals for which it has no handler. A separate process
+    solves both for all commands, and cannot take an exit status that ``subprocess`` is waiting for.
+    """
+    if sys.platform != "linux" or os.getpid() != 1:
+        return
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    if not (child := os.fork()):
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return
+    while True:
+        received = signal.sigwaitinfo(signal.valid_signals())
+        if received.si_signo == signal.SIGCHLD:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == child:
+                    status = os.waitstatus_to_exitcode(ended[1])
+                    os._exit(status if status >= 0 else 128 - status)
+        # Both share a process group, so the child already has what it or the keyboard sent to the group.
+        elif received.si_pid != child and (received.si_code != SI_KERNEL or received.si_signo == signal.SIGHUP):
+            os.kill(child, received.si_signo)
