@@ -1,7 +1,8 @@
 """``env``: a program with settings as its environment, restarted when they change.
 
 Machines restart in turn, under the lock ``<key>@restart``, and each keeps the lock until its program has proved itself.
-One whose program fails with the new settings goes back to the old ones, so a bad change never takes all down.
+One whose program fails with the new settings goes back to the old ones, and keeps the lock until they work
+again, so a bad change or a slow start never takes all down.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
 from recipes.ctl.sidecar.checks import OutsideCheck
+from recipes.ctl.sidecar.readiness import ReadinessListener
 from recipes.ctl.sidecar.serving import when_reachable
 from recipes.ctl.sidecar.variables import variables_from
 from recipes.errors import ClientError, ConfigInvalidError, SessionLostError
@@ -122,18 +124,21 @@ class Restarter:
         self._check_seconds = seconds_of(invocation, "check-timeout", zero=False)
         self._check({})  # a mistake in it is told now, not at the first restart
         self._lock = Lock(client, f"{invocation.words[0].rstrip('/')}@restart", on_lost="event")
+        self._readiness = ReadinessListener(invocation.environ)
         self._working: dict[str, str] = {}
 
     async def run(self, config: HotConfig[Variables]) -> ProgramExit:
         """Return how the program ended, by itself or by a signal."""
         self._working = config.current.root
-        child = await self._start(self._working)
+        if not self._follows:
+            return await (await self._start(self._working)).wait()
         tried = config.current
-        while self._follows and not self._is_over(child):
-            async with self._turn(config, tried, child):
-                tried = config.current
-                if not self._is_over(child) and tried.root != self._working:
-                    child = await self._restart(child, tried.root, config.version)
+        async with self._readiness.listening():
+            child = await self._start(self._working)
+            while not self._is_over(child):
+                async with self._turn(config, tried, child):
+                    if not self._is_over(child):
+                        child, tried = await self._roll_out(child, config)
         return await child.wait()
 
     def _is_over(self, child: Child) -> bool:
@@ -159,47 +164,92 @@ class Restarter:
             if self._lock.held is not None:
                 await self._lock.release()
 
-    async def _restart(self, child: Child, variables: dict[str, str], version: int) -> Child:
-        """Return the program that runs instead."""
-        changed = sorted({name for name, _ in variables.items() ^ self._working.items()})
-        logger.warning("restarting %s for changed settings: %s", child.name, ", ".join(changed))
-        await child.close()
-        if self._programs.stopping.is_set():
-            return child
-        try:
-            child = await self._start(variables)
-            problem = await self._problem_of(child, variables)
-        except ProgramStartError as error:
-            problem = error.reason
-        if not problem or self._programs.stopping.is_set():
-            self._working = variables
-            return child
-        logger.warning("%s fails with version %d (%s); going back to the settings before", child.name, version, problem)
-        await child.close()
-        child = await self._start(self._working)
-        await self._problem_of(child, self._working)  # the next machine waits for this start too
-        return child
+    async def _roll_out(self, child: Child, config: HotConfig[Variables]) -> tuple[Child, Variables]:
+        """Return the program that runs instead, once the next machine may restart; and the settings tried last."""
+        tried = config.current
+        while tried.root != self._working and not self._programs.stopping.is_set():
+            version = config.version
+            changed = sorted({name for name, _ in tried.root.items() ^ self._working.items()})
+            logger.warning("restarting %s for changed settings: %s", child.name, ", ".join(changed))
+            await child.close()
+            if self._programs.stopping.is_set():
+                break
+            try:
+                child = await self._start(tried.root)
+                problem = await self._problem_of(child, tried.root)
+            except ProgramStartError as error:
+                problem = error.reason
+            if not problem or self._programs.stopping.is_set():
+                self._working = tried.root
+                break
+            logger.warning(
+                "%s fails with version %d (%s); going back to the settings before", child.name, version, problem
+            )
+            await child.close()
+            child = await self._roll_back(config, tried)
+            if config.current == tried:
+                break
+            tried = config.current  # this machine may be down, so it goes first again
+        return child, tried
+
+    async def _roll_back(self, config: HotConfig[Variables], failed: Variables) -> Child:
+        """Return the program with the previous settings, when it works or newer settings are to be tried instead.
+
+        There is no time limit, and it is started again if it fails: the next machine would fare no better.
+        """
+
+        def is_newer(settings: Variables) -> bool:
+            return settings != failed and settings.root != self._working
+
+        retry = Retry(logger, "the rollout is paused", level=logging.WARNING, stop=self._programs.stopping)
+        while True:
+            try:
+                child = await self._start(self._working)
+            except ProgramStartError as error:
+                await retry.backoff(error)
+                continue
+            await first_of(
+                self._prove(self._working, None),
+                config.wait_for(is_newer),
+                child.gone.wait(),
+                self._programs.stopping.wait(),
+            )
+            if self._programs.stopping.is_set() or not child.gone.is_set():
+                return child
+            code = (await child.wait()).code
+            is_finished = not (code or self._check_text or self._readiness.is_used)  # a batch job, not a server
+            if is_finished or is_newer(config.current):
+                return child
+            await retry.backoff(
+                ChildProcessError(f"{child.name} fails with the previous settings too (exit code {code})")
+            )
 
     async def _start(self, variables: dict[str, str]) -> Child:
-        return await self._programs.start(self._program, environ=variables, kill_after=self._kill_after)
+        environ = variables | self._readiness.next_program()
+        return await self._programs.start(self._program, environ=environ, kill_after=self._kill_after)
 
     def _check(self, variables: dict[str, str]) -> OutsideCheck | None:
         text = self._check_text
         return OutsideCheck(text, "", self._check_seconds, self._programs, variables) if text else None
 
-    async def _problem_of(self, child: Child, variables: dict[str, str]) -> str:
-        """Wait until a program has proved itself; return what is wrong with it, empty if nothing is."""
-
-        async def prove() -> None:
-            check, retry = self._check(variables), Retry(logger, "--check")
-            async with asyncio.timeout(self._start_seconds):
-                while check is not None and not await check.passes():
+    async def _prove(self, variables: dict[str, str], seconds: float | None) -> None:
+        """Wait until the program is ready, or raise ``TimeoutError``; then wait for ``--settle``."""
+        check, retry = self._check(variables), Retry(logger, "--check")
+        while True:
+            async with asyncio.timeout(seconds):
+                while self._readiness.is_pending or (check is not None and not await check.passes()):
                     await retry.backoff()
             await asyncio.sleep(self._settle)
+            if not self._readiness.is_pending:  # otherwise a kvctl run has reported only now
+                return
 
+    async def _problem_of(self, child: Child, variables: dict[str, str]) -> str:
+        """Wait until a program has proved itself; return what is wrong with it, empty if nothing is."""
         try:
-            await first_of(prove(), child.gone.wait(), self._programs.stopping.wait())
+            await first_of(
+                self._prove(variables, self._start_seconds), child.gone.wait(), self._programs.stopping.wait()
+            )
         except TimeoutError:
-            return f"--check did not pass in {self._start_seconds:g} s"
-        code = (await child.wait()).code if child.gone.is_set() else 0
-        return f"exit code {code}" if code else ""
+            what = "it was not registered" if self._readiness.is_pending else "--check did not pass"
+            return f"{what} in {self._start_seconds:g} s"
+        return f"exit code {(await child.wait()).code}" if child.gone.is_set() else ""

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import logging
 import signal
 import socket
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 
 from recipes.client.client import Client
-from recipes.client.endpoints import parse_endpoints
+from recipes.client.endpoints import Endpoint, parse_endpoints
+from recipes.client.retry import Retry
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
 from recipes.ctl.core.exits import bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -21,10 +24,13 @@ from recipes.ctl.process.child import ProgramExit
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
 from recipes.ctl.sidecar.checks import OutsideCheck
+from recipes.ctl.sidecar.readiness import LOOPBACK, notify
 from recipes.formats import format_of
 from recipes.instance import Status
 from recipes.registration import Registration
 from recipes.registry import Registry
+
+logger = logging.getLogger(__name__)
 
 PORT_MAX = 65535
 CHECK_SHARE_MAX = 0.9
@@ -41,17 +47,15 @@ def run(invocation: Invocation) -> None:
     words = [_with_port(word, environ) for word in program]
 
     async def serve(client: Client, programs: Supervisor) -> ProgramExit:
-        registration = _registration(invocation, client, programs, address, environ)
-        try:
+        async with aclosing(_Announcer(invocation, client, programs, address, environ)) as announcer:
+            notify(invocation.environ, "starting")
             child = await programs.start(words, environ=environ, kill_after=kill_after)
-            await registration.open()
-            await first_of(child.gone.wait(), programs.stopping.wait())
+            ready = partial(notify, invocation.environ, "ready")
+            await first_of(announcer.run(ready), child.gone.wait(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:  # which the program has got already
-                if _may_be_known(registration) and not child.gone.is_set():
-                    await first_of(child.gone.wait(), _drain(registration, drain))
+                if not child.gone.is_set():
+                    await first_of(child.gone.wait(), announcer.drain(drain))
                 child.stop()
-        finally:
-            await registration.close()
         return await child.wait()
 
     supervised(invocation, serve, drains=True).pass_on()
@@ -67,25 +71,52 @@ def register(invocation: Invocation) -> None:
     drain = seconds_of(invocation, "drain")
 
     async def keep(client: Client, programs: Supervisor) -> None:
-        async with _registration(invocation, client, programs, address, environ) as registration:
-            await programs.stopping.wait()
-            if _may_be_known(registration) and programs.stop_signal != signal.SIGINT:
-                await _drain(registration, drain)
+        async with aclosing(_Announcer(invocation, client, programs, address, environ)) as announcer:
+            await first_of(announcer.run(), programs.stopping.wait())
+            if programs.stop_signal != signal.SIGINT:
+                await announcer.drain(drain)
 
     supervised(invocation, keep)
 
 
-def _may_be_known(registration: Registration) -> bool:
-    """Return whether callers may have seen the record; they can before the answer to its put is here."""
-    return registration.registrations > 0 or registration.session is not None
+class _Announcer:
+    """Keeps an instance registered; without an address, as soon as this machine's own is known.
 
+    Raises:
+        CommandError: a flag is wrong.
+    """
 
-async def _drain(registration: Registration, seconds: float) -> None:
-    """Ask for no more calls, and give the callers time to hear of it."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await registration.update(status=Status.DRAINING)
-            await asyncio.Future()
+    def __init__(
+        self, invocation: Invocation, client: Client, programs: Supervisor, address: str, environ: Mapping[str, str]
+    ) -> None:
+        self._invocation = invocation
+        self._port = None if address else environ["PORT"]
+        self._registration_at = partial(_registration, invocation, client, programs, environ=environ)
+        self._registration = self._registration_at(address or f"{LOOPBACK}:{self._port}")  # validates the flags now
+
+    async def run(self, on_registered: Callable[[], None] = lambda: None) -> None:
+        """Register, and wait until cancelled; the registration lasts until :meth:`aclose`."""
+        if self._port is not None:
+            host = await _own_host(self._invocation)
+            await self._registration.close()
+            self._registration = self._registration_at(_joined(host, self._port))
+        await self._registration.open()
+        await self._registration.registered()
+        on_registered()
+        await asyncio.Future()
+
+    async def drain(self, seconds: float) -> None:
+        """Ask for no more calls, and give the callers time to hear of it."""
+        # Callers can see the record before the response to its put has arrived.
+        if self._registration.registrations > 0 or self._registration.session is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._registration.update(status=Status.DRAINING)
+                    await asyncio.Future()
+
+    async def aclose(self) -> None:
+        """Deregister."""
+        await self._registration.close()
 
 
 def _registration(
@@ -123,7 +154,7 @@ def _with_port(text: str, environ: Mapping[str, str]) -> str:
 
 
 def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
-    """Return the address to register, and the variable that tells the program its port if ``--port`` is given."""
+    """Return the address to register, empty for this machine's own; and with ``--port``, the program's variable."""
     host, port = invocation.flags.text("address"), invocation.flags.number("port")
     if "port" not in invocation.flags.given:
         if not host:
@@ -137,17 +168,34 @@ def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
         with socket.socket() as probe:
             probe.bind(("", 0))
             port = probe.getsockname()[1]
-    host = host.strip("[]") or _own_host(invocation)
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}", {"PORT": str(port)}
+    return _joined(host.strip("[]"), str(port)) if host else "", {"PORT": str(port)}
 
 
-def _own_host(invocation: Invocation) -> str:
-    """Return the IP address from which this machine reaches the servers; loopback only if all are reached so."""
-    invocation.read_environment()
-    try:
-        endpoints = parse_endpoints(invocation.flags.texts("endpoints"))
-    except ValueError as error:
-        raise bad_args(str(error)) from None
+def _joined(host: str, port: str) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+async def _own_host(invocation: Invocation) -> str:
+    """Return the IP address from which this machine reaches the servers; wait until their names resolve."""
+    endpoints = parse_endpoints(invocation.flags.texts("endpoints"))
+    retry = Retry(logger, "not registered yet", level=logging.WARNING)
+    while True:
+        try:
+            host = await asyncio.to_thread(_source_host, endpoints)
+        except OSError as error:
+            await retry.backoff(error)
+            continue
+        if host == LOOPBACK:
+            invocation.complain("registering 127.0.0.1, which only this machine can call; --address names another host")
+        return host
+
+
+def _source_host(endpoints: Sequence[Endpoint]) -> str:
+    """Return this machine's address on the route to a server; loopback only if all are reached that way.
+
+    Raises:
+        OSError: a name does not resolve or there is no route, and no other server gives an address.
+    """
     failure = None
     for endpoint in endpoints:
         try:
@@ -162,6 +210,5 @@ def _own_host(invocation: Invocation) -> str:
         if not ipaddress.ip_address(host).is_loopback:
             return host
     if failure is not None:
-        raise bad_args(f"this machine's address is unknown without a route to the servers ({failure}): give --address")
-    invocation.complain("registering 127.0.0.1, which only this machine can call; --address names another host")
-    return "127.0.0.1"
+        raise OSError(f"without --address, this machine's address needs a route to the servers ({failure})")
+    return LOOPBACK

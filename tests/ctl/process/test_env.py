@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 
 from recipes import Cache, Client, ConfigStore
-from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
+from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_command, kvctl_here, line_of
 from tests.ctl.process.test_service import RUN, registered
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
 ENV = ("env", "app", "--wait=0", "--settle=0")
 SHOW = ("--", "sh", "-c", 'echo "$size"; test "$size" != fatal && exec cat')
+
+
+async def is_unlocked(kv: Client) -> bool:
+    return not len(await kv.range("app@restart/", prefix=True))
 
 
 @pytest.mark.parametrize(
@@ -30,6 +34,15 @@ async def test_keys_and_documents_give_the_same_variables(endpoint: str, kv: Cli
         await kv.put(key, value)
     printed = "export X_AT=22:30\nexport X_DB_MAX_SIZE=3\nexport X_DEBUG=true\n"
     assert await kvctl_here(endpoint, "env", name, "--upcase", "--name-prefix=X_") == (0, printed, "")
+
+
+@pytest.mark.parametrize(
+    ("key", "sign", "value"),
+    [("app.yaml", ":", "2026-03-01T10:00:00Z"), ("app.toml", " =", "2026-03-01T10:00:00+00:00")],
+)
+async def test_timestamps_stay_rfc_3339(endpoint: str, kv: Client, key: str, sign: str, value: str) -> None:
+    await kv.put(key, f"at{sign} 2026-03-01T10:00:00Z\nall{sign} [2026-03-01T10:00:00Z]")
+    assert await kvctl_here(endpoint, "env", key) == (0, f"export all='[\"{value}\"]'\nexport at={value}\n", "")
 
 
 @pytest.mark.parametrize(
@@ -80,13 +93,48 @@ async def test_bad_or_deleted_settings_leave_the_last_good_ones(endpoint: str, k
         assert [await line_of(env), await line_of(env)] == ["fatal", "1"]
         await ConfigStore(kv, "app").stage('{"size": 3}', labels={"zone": "a"})
         assert await line_of(env) == "3"
+        await eventually(lambda: is_unlocked(kv))
         env.stdin.close()
         assert (await end_of(env))[0] == 0
 
 
+async def test_the_rollout_waits_until_a_failed_machine_is_back(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    await kv.put("app/size", "1")
+    (up := tmp_path / "up").touch()
+    script = f"test -e {up} && echo $size && exec cat; exit 0"
+    async with kvctl(endpoint, *ENV, f"--check=test -e {tmp_path}/well", "--", "sh", "-c", script) as env:
+        assert await line_of(env) == "1"
+        up.unlink()
+        await kv.put("app/size", "2")
+        await complaint(env, "(exit code 0); going back")
+        await complaint(env, "the rollout is paused")
+        (turn,) = await kv.range("app@restart/", prefix=True)
+        up.touch()
+        assert await line_of(env) == "1"
+        await kv.put("app/size", "3")
+        assert await line_of(env) == "3"
+        assert await kv.get(turn.key) is not None
+        (tmp_path / "well").touch()
+        await eventually(lambda: is_unlocked(kv))
+
+
+async def test_the_rollout_waits_for_an_inner_run_to_register(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    await kv.put("app/size", "1")
+    (tmp_path / "1").touch()
+    inner = kvctl_command(endpoint, *RUN, "--drain=0", f"--check=test -e {tmp_path}/$size", "--check-interval=500ms")
+    async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
+        assert await line_of(env) == "1"
+        await kv.put("app/size", "2")
+        assert await line_of(env) == "2"
+        assert not await is_unlocked(kv)
+        (tmp_path / "2").touch()
+        await eventually(lambda: is_unlocked(kv))
+        assert len(await kv.range("services/web/", prefix=True)) == 1
+
+
 async def test_an_inner_run_drains_before_its_program_is_told(endpoint: str, kv: Client) -> None:
     await kv.put("app/size", "1")
-    inner = (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *RUN, "--drain=1h")
+    inner = kvctl_command(endpoint, *RUN, "--drain=1h")
     async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
         assert await line_of(env) == "1"
         await registered(kv, "up")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import socket
 import sys
 from pathlib import Path
 
@@ -62,6 +63,23 @@ async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(e
         await registered(kv)
 
 
+@pytest.mark.parametrize(
+    ("flag", "sent", "received"),
+    [("", signal.SIGQUIT, "QUIT"), ("usr1", signal.SIGTERM, "USR1"), ("SIGUSR1", signal.SIGUSR1, "USR1")],
+)
+async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag: str, sent: int, received: str):
+    script = f"trap 'exit 7' {received}; echo ready; while read line; do echo $line; done"
+    async with kvctl(endpoint, *RUN, "--drain=1h", f"--stop-signal={flag}", "--", "bash", "-c", script) as run:
+        await line_of(run)
+        await registered(kv, "up")
+        run.send_signal(sent)
+        await registered(kv, "draining")
+        run.stdin.write(b"still here\n")
+        assert await line_of(run) == "still here"
+        run.terminate()
+        assert (await end_of(run))[0] == 7
+
+
 async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint: str, kv: Client) -> None:
     script = 'trap "" TERM; echo ready; sleep 200'
     async with kvctl(endpoint, *RUN, "--drain=50ms", "--kill-after=50ms", "--", "sh", "-c", script) as run:
@@ -82,6 +100,27 @@ async def test_the_program_needs_neither_servers_nor_its_lease(endpoint: str, kv
             await registered(kv, "up")
             run.stdin.close()
             assert (await end_of(run))[0] == 0
+
+
+async def test_the_program_starts_before_the_servers_name_resolves(
+    endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, resolve = tmp_path / "started", socket.getaddrinfo
+
+    def getaddrinfo(host: str, *arguments: int, **options: int) -> list:
+        if host == "store.invalid" and not started.exists():
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve("127.0.0.1", *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    script = f"touch {started}; while [ -e {started} ]; do sleep 0.05; done"
+    words = ("run", "web", "--port=80", "--ttl=200", "--", "sh", "-c", script)
+    running = asyncio.create_task(kvctl_here(endpoint.replace("127.0.0.1", "store.invalid"), *words))
+    try:
+        assert [one.address for one in await registered(kv, "up")] == ["127.0.0.1:80"]
+    finally:
+        started.unlink(missing_ok=True)
+    assert (await running)[0] == 0
 
 
 async def test_an_http_check_takes_out_and_brings_back(endpoint: str, kv: Client, tmp_path: Path) -> None:
@@ -129,6 +168,7 @@ async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, t
         ("run web --port=1 --address=a:1 -- true", 128, "host alone"),
         ("run web --port=1 --check=localhost:1/health -- true", 128, "give http://"),
         ("run web --port=1 --check-failures=0 -- true", 128, "check_failures"),
+        ("run web --port=1 --stop-signal=KILL -- true", 128, "give one of TERM"),
         ("register web --address=a --check=tcp", 128, "tcp://HOST:PORT"),
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],

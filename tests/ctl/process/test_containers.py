@@ -1,0 +1,137 @@
+"""kvctl in a container: as PID 1, without a locale, and with a log reader that stalls."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse
+from recipes import Client
+from recipes.ctl.cli import main
+from recipes.ctl.core import log
+from recipes.ctl.etcdctl import lease
+from recipes.ctl.process.posix import _process_table
+from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl_command, launched, line_of
+from tests.ctl.process.test_service import registered
+from tests.support.waiting import eventually
+
+CONTAINER = ("env", "--default-signal", "unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
+
+
+def children_of(pid: int) -> list[int]:
+    return [child for child, (parent, _) in _process_table().items() if parent == pid]
+
+
+def full_pipe() -> tuple[int, int]:
+    source, sink = os.pipe()
+    os.set_blocking(sink, False)
+    with suppress(BlockingIOError):
+        while True:
+            os.write(sink, b"\n" * 4096)
+    os.set_blocking(sink, True)
+    return source, sink
+
+
+@pytest.fixture
+def container() -> tuple[str, ...]:
+    if subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("needs unshare and user namespaces")
+    return CONTAINER
+
+
+@pytest.mark.asyncio
+async def test_pid_1_reaps_orphans_and_ends_at_sigterm(endpoint: str, kv: Client, container: tuple[str, ...]) -> None:
+    revision = (await kv.txn(then=[])).revision + 1
+    await kv.put("key", "value")
+    watch = ("watch", "key", f"--rev={revision}", "--", "sh", "-c", "exec 3<&0; sh -c 'cat <&3 &'; echo orphaned")
+    async with launched(*container, *kvctl_command(endpoint, *watch)) as outer:
+        while await line_of(outer) != "orphaned":
+            pass
+        (init,) = children_of(outer.pid)
+        assert len(children_of(init)) == 2
+        outer.stdin.close()
+        await eventually(lambda: len(children_of(init)) == 1)
+        os.kill(init, signal.SIGTERM)  # for which watch has no handler
+        assert (await end_of(outer))[0] == 143
+
+
+@pytest.mark.parametrize("words", [("dns",), ("metrics",), ("console", "--open=false")])
+@pytest.mark.asyncio
+async def test_servers_stop_cleanly_at_sigquit(endpoint: str, words: tuple[str, ...]) -> None:
+    async with launched(*kvctl_command(endpoint, *words, "--listen=127.0.0.1:0")) as server:
+        await line_of(server)
+        server.send_signal(signal.SIGQUIT)
+        assert (await end_of(server))[0] == 0
+
+
+@pytest.mark.parametrize("value", [None, "POSIX", "C.UTF-8"])
+@pytest.mark.asyncio
+async def test_programs_get_the_original_locale(endpoint: str, value: str | None) -> None:
+    environ = ("env", "-u", "LANG", "-u", "LC_ALL", "-u", "LC_CTYPE", *([f"LC_CTYPE={value}"] if value else []))
+    async with launched(*environ, *kvctl_command(endpoint, "lock", "job", "--", "printenv", "LC_CTYPE")) as lock:
+        assert (await end_of(lock))[1].split() == ([value] if value else [])
+
+
+@pytest.mark.asyncio
+async def test_a_full_log_pipe_does_not_block_the_loop(endpoint: str, kv: Client, tmp_path: Path) -> None:
+    """The address is reported through ``complain``, the failed check through ``logging``."""
+    source, sink = full_pipe()
+    (health := tmp_path / "health").touch()
+    check = (f"--check=test -e {health}", "--check-interval=300ms", "--check-failures=1")
+    words = kvctl_command(endpoint, "register", "web", "--port=1", "--ttl=200", *check)
+    register = await asyncio.create_subprocess_exec(*words, stderr=sink)
+    os.close(sink)
+    with io.FileIO(source) as reader:
+        try:
+            await registered(kv, "up")
+            health.unlink()
+            await registered(kv)
+            said = b""
+            async with asyncio.timeout(STEP_SECONDS):
+                while b"--check does not pass" not in said:
+                    said += await asyncio.to_thread(reader.read, 1 << 16)
+        finally:
+            register.kill()
+            await register.wait()
+
+
+def test_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, sink = full_pipe()
+    os.set_blocking(sink, False)  # so that a write fails the test instead of hanging it
+    ttls = [1, 1, 0]
+
+    def renew(*_: object) -> LeaseKeepAliveResponse:
+        if not ttls[0]:
+            os.read(source, 1 << 20)
+        return LeaseKeepAliveResponse(TTL=ttls.pop(0))
+
+    monkeypatch.setattr(lease, "renew", renew)
+    with open(source, "rb") as reader, open(sink, "wb") as stdout:
+        assert (
+            main([f"--endpoints={endpoint}", "lease", "keep-alive", "1"], io.BytesIO(), stdout, io.BytesIO(), {}) == 0
+        )
+        assert reader.read1() == b"lease 0000000000000001 expired or revoked.\n"
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_dropped_log_lines_are_counted(monkeypatch: pytest.MonkeyPatch, is_blocking: bool) -> None:
+    monkeypatch.setattr(log, "PENDING_LINES_MAX", 3)
+    monkeypatch.setattr(log, "FLUSH_SECONDS_MAX", 60)
+    source, sink = full_pipe()
+    os.set_blocking(sink, is_blocking)
+    with open(source, "rb") as reader, ThreadPoolExecutor() as pool:
+        with open(sink, "wb") as stream, log.BackgroundLog(stream) as background:
+            for _ in range(10):
+                background.write("line\n")
+            reading = pool.submit(reader.read)
+        lines = reading.result().strip().decode().splitlines()
+    dropped = sum(int(line.split()[0]) for line in lines if "dropped" in line)
+    assert (lines.count("line") + dropped, dropped >= 6) == (10, True)
