@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
 
-from recipes.cron import Cron, _moment, _Overlap
+from recipes._parts.handling import handle
+from recipes.cron import RUNS_MAX, Cron, _moment, _Overlap
 from recipes.cron.run_job import HeldRun
 from recipes.cron.schedule import time_text
+from recipes.cron.workers import registered
 
 
 class ProgramCron(Cron):
@@ -18,9 +21,26 @@ class ProgramCron(Cron):
     async def run_programs(
         self, handler: Callable[[HeldRun], Awaitable[None]], *, overlap: _Overlap, retry_delay: float, drain: float
     ) -> None:
-        """Do as :meth:`run` does, until cancelled."""
+        """Do as :meth:`run` does, until cancelled. After :meth:`close`, runs in progress finish without a deadline."""
         self._runs.notices_deaths = True
-        await self._serve(handler, overlap, retry_delay, drain)
+        running: set[asyncio.Task[object]] = set()
+
+        async def tracked(held: HeldRun) -> None:
+            task = asyncio.current_task()
+            assert task is not None, "a coroutine runs in a task"
+            running.add(task)
+            task.add_done_callback(running.remove)
+            await handler(held)
+
+        async def held_runs() -> AsyncIterator[HeldRun]:
+            async for held in self._held_runs(overlap, retry_delay):
+                yield held
+            await asyncio.sleep(0)  # the task of the last run may not have started yet
+            if running:
+                await asyncio.wait(running)
+
+        async with registered(self._client, self.name, self._ttl):
+            await handle(held_runs(), tracked, concurrency=RUNS_MAX, drain=drain)
 
     def time_text(self) -> str:
         """Return the servers' time, written as the times of runs are."""

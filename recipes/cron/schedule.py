@@ -139,8 +139,15 @@ class CronExpression:
                     last = (words.index(last_text) if last_text in words else int(last_text)) if dash else first
                     if slash and not dash:
                         last = most
+                    elif name == "weekday" and last == 0 < first:  # sat-sun
+                        last = 7
             except ValueError:
                 first = last = step = -1
+            if least <= last < first <= most:
+                raise ValueError(
+                    f"cron expression {self._expression!r}: {name} {part!r} runs backwards: "
+                    f"write two ranges, {first}-{most},{least}-{last}"
+                )
             if not least <= first <= last <= most or step < 1:
                 raise ValueError(f"cron expression {self._expression!r}: {name} {part!r} is not within {least}-{most}")
             found.update(range(first, last + 1, step))

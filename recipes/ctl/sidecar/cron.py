@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import warnings
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Literal
 
-from kvserver.inputs import read_file, read_stream
+from kvserver.inputs import InputTooLargeError, read_file, read_stream
 from recipes.client.client import Client
 from recipes.cron import LATE_SECONDS_MAX
 from recipes.cron.programs import ProgramCron
@@ -24,6 +25,7 @@ from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
 from recipes.ctl.process.system import through_shell
 from recipes.ctl.sidecar.crontab import Crontab, CrontabEntry
+from recipes.ctl.sidecar.serving import on_hangup
 
 TAIL_BYTES = 2048
 """The output that is kept of a run; the store has a hundred runs of each job."""
@@ -84,19 +86,61 @@ class CrontabRunner:
         self._timeout = seconds_of(invocation, "timeout") or None
         self._drain = seconds_of(invocation, "drain")
         self._kill_after = seconds_of(invocation, "kill-after")
+        self._invocation = invocation
         self._say = invocation.complain
+        self._entries: dict[str, CrontabEntry] = {}
+        self._crons: dict[str, ProgramCron] = {}
 
     async def run(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
-        """Keep the timetables until kvctl is to end, then wait for the runs under way."""
-        await first_of(programs.stopping.wait(), *(self._keep(entry, client, programs) for entry in entries))
+        """Run the jobs, reloading the file at SIGHUP, until kvctl is to end; then wait for the runs in progress."""
+        await first_of(programs.stopping.wait(), self._serve(entries, client, programs))
 
-    async def _keep(self, entry: CrontabEntry, client: Client, programs: Supervisor) -> None:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):  # the crontab's notes have said it
-            cron = ProgramCron(
-                client, entry.name, entry.schedule, zone=entry.zone, late=self._late, retry=self._retry, ttl=self._ttl
-            )
+    async def _serve(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
+        hangup = asyncio.Event()
+        on_hangup(hangup.set)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                while True:
+                    for cron in self._reschedule(entries, client):
+                        tasks.create_task(self._keep(cron, self._entries[cron.name], programs))
+                    await hangup.wait()
+                    hangup.clear()
+                    entries = await self._reload()
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
 
+    async def _reload(self) -> list[CrontabEntry]:
+        """Return the jobs that the file has now; the current ones if it cannot be used."""
+        try:
+            if self._invocation.words == ["-"]:
+                raise bad_args("the standard input cannot be read again")
+            entries = await asyncio.to_thread(_read, self._invocation)
+        except (CommandError, InputTooLargeError) as error:
+            self._invocation.complain(f"the crontab was not reloaded, and its jobs stay as they were: {error}")
+            return list(self._entries.values())
+        self._say(f"reloaded {self._invocation.words[0]}")
+        return entries
+
+    def _reschedule(self, entries: list[CrontabEntry], client: Client) -> Iterator[ProgramCron]:
+        """Close the schedules that were removed or changed, and yield the new ones. Runs in progress continue."""
+        wanted = {entry.name: entry for entry in entries}
+        for name, old in self._entries.items():
+            new = wanted.get(name)
+            if new is None or (new.schedule, new.zone) != (old.schedule, old.zone):
+                self._crons.pop(name).close()
+                self._say(f"job {name!r} is unscheduled")
+        self._entries = wanted
+        for name, entry in wanted.items():
+            if name not in self._crons:
+                with warnings.catch_warnings(action="ignore", category=UserWarning):  # the crontab's notes have said it
+                    self._crons[name] = ProgramCron(
+                        client, name, entry.schedule, zone=entry.zone, late=self._late, retry=self._retry, ttl=self._ttl
+                    )
+                yield self._crons[name]
+
+    async def _keep(self, cron: ProgramCron, first: CrontabEntry, programs: Supervisor) -> None:
         async def one_run(held: HeldRun) -> None:
+            entry = self._entries.get(cron.name, first)  # a reload may have changed the command
             began = cron.time_text()
             self._say(f"{held!r} begins")
             try:
@@ -105,7 +149,7 @@ class CrontabRunner:
                 held.report = RunReport(began, error.code, error.text or "")
                 self._say(f"{held!r}: {error.text}")
 
-        self._say(f"job {entry.name!r} is scheduled")
+        self._say(f"job {cron.name!r} is scheduled")
         await cron.run_programs(one_run, overlap=self._overlap, retry_delay=self._retry_delay, drain=self._drain)
 
     async def _start(self, entry: CrontabEntry, held: HeldRun, programs: Supervisor) -> Child:
@@ -118,6 +162,7 @@ class CrontabRunner:
             held=held,
             tail_bytes=TAIL_BYTES,
             kill_after=self._kill_after,
+            awaits_children=True,
         )
 
     async def _follow(self, child: Child, held: HeldRun, began: str) -> None:

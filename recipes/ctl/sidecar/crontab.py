@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import re
+import shutil
+import sys
 import time
 from dataclasses import dataclass
 from datetime import UTC, tzinfo
@@ -20,6 +22,14 @@ _NAME = re.compile(r"#\s*job:\s*([\w.-]+)", re.IGNORECASE)
 _MEANT_AS_NAME = re.compile(r"#\s*job:", re.IGNORECASE)
 _VARIABLE = re.compile(r"([A-Za-z_]\w*)\s*=\s*(.*)")
 _INTERVAL = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s)?")
+_WEEKDAY = r"(?:sun|mon|tue|wed|thu|fri|sat)(?:day|sday|nesday|rsday|urday)?"
+_SCHEDULE_FIELD = re.compile(rf"(?:[\d*?]|{_WEEKDAY})(?:[\d*/,#L-]|{_WEEKDAY})*", re.IGNORECASE)
+_USER_AND_COMMAND = re.compile(r"[A-Za-z_][\w.-]*\s+([\w/.~$(\[{:'\"]\S*)")
+_SHELL_WORD = re.compile(
+    r"[(\[{:.]$|[(/]|\w+=|(?:alias|builtin|case|cd|command|declare|echo|eval|exec|exit|export|false|for|hash|if|kill|let"
+    r"|printf|read|set|shopt|source|test|time|trap|true|type|ulimit|umask|unset|until|wait|while)$"
+)
+"""What starts a command without being looked up in ``PATH``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +128,38 @@ class Crontab:
                 self._note("times are in UTC, not in local time: set CRON_TZ above")
         if stdin:
             self._note("what follows % is the command's input: write \\% for a percent sign")
+        if "\\\\" in command:
+            self._note("a doubled backslash reaches the shell unchanged, but Debian's cron passes on a single one")
+        if re.search(r"(?<![\\&])&\s*(#.*)?$", command):
+            self._note("the exit code of a background command is not recorded: remove the final &")
+        self._check_user_column(command)
+
+    def _check_user_column(self, command: str) -> None:
+        """Detect a line of ``/etc/cron.d``. Its user may not exist here, or may have the name of a program."""
+        words = _USER_AND_COMMAND.match(command)
+        first = command.split()[0]
+        is_user = words is not None and _is_user(first) and self._is_command(words[1])
+        if first == "root" or (is_user and not self._is_command(first)):
+            raise ValueError(f"take out the user {first!r}: all jobs run as the user of kvctl")
+        if is_user or (words and not self._is_command(first)):
+            self._note(f"{first!r} is run as a program: if it is a user, take it out; otherwise check PATH")
+
+    def _is_command(self, word: str) -> bool:
+        if sys.platform == "win32":  # cmd.exe has other builtins
+            return True
+        return bool(_SHELL_WORD.match(word) or shutil.which(word, path=self._variables.get("PATH")))
+
+
+def _is_user(name: str) -> bool:
+    if sys.platform == "win32":
+        return False
+    import pwd
+
+    try:
+        pwd.getpwnam(name)
+    except KeyError:
+        return False
+    return True
 
 
 def _split_line(line: str) -> tuple[str | int, str]:
@@ -129,11 +171,8 @@ def _split_line(line: str) -> tuple[str | int, str]:
     *fields, rest = line.split(maxsplit=count)
     if len(fields) < count or rest.startswith(("#", "%")):
         raise ValueError("give minute, hour, day, month, weekday and a command, or NAME=value")
-    program = rest.split()[0]
-    if program == "root":
-        raise ValueError("take out the user 'root': all jobs run as the user of kvctl")
-    if re.fullmatch(r"[\d*?][\d*/,-]*", program):
-        raise ValueError("the schedule has too many fields: for seconds use one such as @every 30s")
+    if _SCHEDULE_FIELD.fullmatch(rest.split()[0]):
+        raise ValueError("the schedule has too many fields: take out seconds and year, or use one such as @every 30s")
     if first != "@every":
         return " ".join(fields).lower(), rest
     if not (interval := _INTERVAL.fullmatch(fields[1])):

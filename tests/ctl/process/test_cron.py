@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import sys
 import time
 from asyncio.subprocess import Process
@@ -130,3 +131,25 @@ async def test_a_run_is_stopped_at_its_timeout(endpoint: str, kv: Client, tmp_pa
     async with kvctl(endpoint, *RUN, "--timeout=100ms", crontab(tmp_path, job="exec sleep 600")):
         report = (await reached(kv, "job", "failed")).report
     assert (report.exit_code, report.interrupted) == (143, True)
+
+
+async def test_sighup_reloads_the_file_and_runs_finish_even_in_the_background(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
+    slow = """(echo begun; until [ -e "$HERE/go" ]; do sleep 0.1; done; echo finished) &"""
+    async with kvctl(endpoint, *RUN, "--drain=0", crontab(tmp_path, slow=slow)) as process:
+        assert await line_of(process) == "begun"
+        crontab(tmp_path, "61 * * * *", broken="true")
+        process.send_signal(signal.SIGHUP)
+        await complaint(process, "was not reloaded")
+        for word in ("added", "edited"):
+            crontab(tmp_path, "@every 1s", tick=f"echo {word}")
+            process.send_signal(signal.SIGHUP)
+            async with asyncio.timeout(STEP_SECONDS):
+                while await line_of(process) != word:
+                    pass
+        (tmp_path / "go").touch()
+        assert (await reached(kv, "slow", "ended")).report.output == "begun\nfinished\n"
+        process.terminate()
+        code, _, err = await end_of(process)
+    assert (code, err.count("job 'slow' is unscheduled"), err.count("job 'tick' is scheduled")) == (0, 1, 1)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
@@ -37,7 +39,12 @@ def test_every_editor_gives_the_same_jobs(encoding: str, end: str) -> None:
         (b"\n* * * * *", "line 2: give minute"),
         (b"61 * * * * x", "line 1: .*not within 0-59"),
         (b"* * * * * * x", "too many fields"),
+        (b"0 0 3 * * MON-fri x", "too many fields"),
+        (b"0 0 3 ? * sat,sunday x", "too many fields"),
+        (b"0 0 3 * * 6#3 x", "too many fields"),
+        (b"0 22-2 * * * x", "two ranges, 22-23,0-2"),
         (b"0 3 * * * root x", "take out the user"),
+        (b"@daily\tnobody\tcd / && x", "take out the user 'nobody'"),
         (b"@reboot x", "own cron"),
         (b"@every 5 x", "such as 30s"),
         (b"@every 0s x", "line 1: every"),
@@ -57,6 +64,36 @@ def test_surprises_are_noted() -> None:
     expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
     for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
         assert (word in note, line) == (True, number)
+
+
+@pytest.mark.parametrize(
+    ("command", "said"),
+    [
+        ("no-such-user /usr/bin/env true | cat", "if it is a user"),
+        ("no-such-user php artisan", "if it is a user"),
+        ("nobody /bin/true", "if it is a user"),
+        ("nobody --all", ""),
+        ("monit summary", ""),
+        ("cd /srv && monit", ""),
+        ("A=b monit", ""),
+        (r"monit 'a\\s'", "doubled backslash"),
+        ("monit >/dev/null 2>&1 &", "final &"),
+        ("monit & # quietly", "final &"),
+        ("monit 2>&1", ""),
+        (r"monit \&", ""),
+    ],
+)
+def test_commands_that_may_be_misread_are_noted(tmp_path: Path, command: str, said: str) -> None:
+    for program in ("nobody", "monit"):
+        (tmp_path / program).touch(0o755)
+    notes = Crontab(f"PATH={tmp_path}\n@every 1h {command}".encode()).notes
+    assert [said in note for note in notes] == ([True] if said else [])
+
+
+@pytest.mark.parametrize(("weekdays", "expected"), [("sat-sun", {6, 7}), ("5-0", {5, 6, 7}), ("sun-sun", {7})])
+def test_a_range_may_end_on_sunday(weekdays: str, expected: set[int]) -> None:
+    (entry,) = Crontab(f"0 9 * * {weekdays} true".encode()).entries.values()
+    assert {entry.times().next(datetime(2026, 1, day, tzinfo=UTC)).isoweekday() for day in range(1, 8)} == expected
 
 
 @pytest.mark.parametrize("above", ["# job: my backup", "# job: backup\n", "# job: backup\n# all of /home"])
