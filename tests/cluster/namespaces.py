@@ -12,7 +12,7 @@ from tests.cluster.machines import JoiningProcess
 UNSHARE = ("unshare", "--map-root-user", "--net")
 """What this process has to be started by."""
 
-HOSTS = [f"10.28.{number}.2" for number in (1, 2, 3, 4)]
+HOSTS = [f"10.28.{number}.2" for number in range(1, 9)]
 
 
 def _ip(*commands: str, prefix: Sequence[str] = ()) -> None:

@@ -147,6 +147,33 @@ def _roles(machine: JoiningProcess) -> tuple[int, int]:
     return sum(line.endswith(("voter", "leader")) for line in lines), len(lines)
 
 
+def new_network(machines: Machines) -> str:
+    with wired([machines.add("m4", HOSTS[3])]):
+        former = list(machines.start())
+        before = voters(former[0])
+        assert kvctl(former[0], "put", "kept", "yes").returncode == 0
+        for machine in former:
+            machine.kill()
+    moved = [machines.add(f"n{number}", host) for number, host in enumerate(HOSTS[4:])]
+    machines.join[:] = [machine.peer_address for machine in moved[:3]]
+    with wired(moved), ExitStack() as stack:
+        for old, new in zip(former, moved, strict=True):
+            stack.enter_context(cut(old, "in"))
+            new.name, new.data_dir = old.name, old.data_dir
+            new.args.append(f"--initial-advertise-peer-urls=https://{new.peer_address}")
+        began = time.monotonic()
+        for machine in moved:
+            machine.start(wait=False)
+        for machine in moved:
+            machine.wait_ready()
+        urls = {f"https://{machine.peer_address}" for machine in moved}
+        until(lambda: {one["peerURLs"][0] for one in moved[0].members()} == urls, moved[0].log_tail)
+        seconds = time.monotonic() - began
+        assert voters(moved[0]) == before
+        assert kvctl(moved[3], "get", "kept").stdout == "kept\nyes\n"
+    return f"three voters and a spare serve at new addresses after {seconds:.1f} s"
+
+
 def cut_founding(way: str, machines: Machines) -> str:
     with cut(machines["m3"], way):
         for machine in machines.start(wait=False):
@@ -198,6 +225,7 @@ TRIALS: dict[str, Callable[[Machines], str]] = {
     "spare": spare_takes_over,
     "two lost": two_lost,
     "resize": resize,
+    "new network": new_network,
     **{f"founding, one cut off ({way})": partial(cut_founding, way) for way in ("both", "in", "out")},
     "founding, the proposer cut off after its promise": partial(cut_after_promise, True),
     "founding, another cut off after that promise": partial(cut_after_promise, False),
