@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from recipes.formats import ROOT, Native
@@ -16,6 +16,7 @@ logger = logging.getLogger(__name__)
 _HOST = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
 _HOST_CHARACTERS = 253
 _PORTS = {"http": 80, "https": 443}
+_WEIGHT_TOLERANCE = 0.002
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,35 @@ class Backend:
     def host_port(self) -> str:
         """``host:port``, with an IPv6 address in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedBackend(Backend):
+    """One IP address of an instance: ``host`` is that address, and ``weight`` its part of the instance's weight.
+
+    Attributes:
+        host_name: The host as it was registered.
+    """
+
+    host_name: str
+
+
+def scale_weights(backends: Iterable[Backend], limit: int) -> list[Backend]:
+    """Return the backends with integer weights from 1 to ``limit``: the smallest ones that best keep the ratios."""
+    backends = list(backends)
+    if not backends:
+        return []
+    largest = max(one.weight for one in backends)
+    ratios = {one.weight: max(one.weight / largest, 1 / limit) for one in backends}
+
+    def scaled(ratio: float, scale: int) -> int:
+        return max(1, round(ratio * scale))
+
+    def error(scale: int) -> float:
+        return max(_WEIGHT_TOLERANCE, *(abs(scaled(ratio, scale) / (ratio * scale) - 1) for ratio in ratios.values()))
+
+    best = min(range(1, limit + 1), key=error)
+    return [replace(one, weight=scaled(ratios[one.weight], best)) for one in backends]
 
 
 def service_of(key: str) -> str:

@@ -47,9 +47,10 @@ $ kvctl template web.j2:/etc/nginx/conf.d/web.conf --check 'nginx -t' --reload '
   {% for one in service("web") %}server {{ one.host_port }};{% endfor %}
 
 Functions: service(NAME[, TAG]), services(), key(NAME[, DEFAULT]), ls(FOLDER), tree(FOLDER),
-env(NAME[, DEFAULT]). Filters: from_json, to_json, from_yaml, to_yaml, split_url.
+env(NAME[, DEFAULT]), resolve(HOST). Filters: from_json, to_json, from_yaml, to_yaml, split_url,
+scale_weights(MAX).
 
-A failed check or reload puts the old file back. While the servers are away, files stay."""
+A failed check or reload puts the old file back, and is retried. During an outage, files stay."""
 
 _DNS_LONG = """Answers A, AAAA, SRV and TXT questions for SERVICE.service.kv, TAG.SERVICE.service.kv and
 _SERVICE._tcp.service.kv with the instances that want calls; from memory, so also while the

@@ -48,6 +48,7 @@ class Daemons(ExitStack):
     def __init__(self, folder: Path, endpoint: str) -> None:
         super().__init__()
         self.folder = folder
+        self.endpoint = endpoint
         self._environ = {**os.environ, "PATH": PATH, "KVCTL_ENDPOINTS": endpoint}
         self._log = folder / "daemons.log"
         self._log.touch()

@@ -7,6 +7,8 @@ import io
 import json
 import socket
 import sys
+from ipaddress import ip_address
+from pathlib import Path
 
 import dns.asyncquery
 import dns.message
@@ -22,8 +24,12 @@ from recipes.ctl.cli import main
 from recipes.ctl.sidecar.dns import listener, responder
 from recipes.ctl.sidecar.dns.responder import DnsResponder
 from recipes.ctl.sidecar.dns.zone import ServiceZone
-from tests.ctl.sidecar.daemons import SECONDS
+from recipes.ctl.sidecar.resolver import IpAddress
+from recipes.sync import Client
+from recipes.testing import EmbeddedNode
+from tests.ctl.sidecar.daemons import SECONDS, Daemons, addresses
 from tests.support.processes import refusing_port
+from tests.support.waiting import until
 
 
 def record(address: str, **more: object) -> bytes:
@@ -31,7 +37,9 @@ def record(address: str, **more: object) -> bytes:
 
 
 RECORDS = {
-    "services/web/a": record("10.0.0.1:80", tags=["Blue"], version="2", metadata={"zone": "a", "long": "x" * 300}),
+    "services/web/a": record(
+        "10.0.0.1:80", tags=["Blue", "v1.2.3"], version="2", metadata={"zone": "a", "long": "x" * 300}
+    ),
     "services/web/b": record("http://10.0.0.2/shop", weight=2),
     "services/web/c": record("[fd00::1]:82"),
     "services/web/d": record("10.0.0.4:80", status="draining"),
@@ -39,6 +47,13 @@ RECORDS = {
     "services/twins/a": record("10.0.0.1:80", weight=1000),
     "services/twins/b": record("10.0.0.1:81", weight=500),
     "services/db/a": record("db.example.com:5432"),
+    "services/shop/a": record("blue.web.service.kv:80"),
+    "services/shop/b": record("db.service.kv.:80"),
+    "services/shop/c": record("shop.service.kv:80"),
+    "services/shop/d": record("unknown.test:80"),
+    "services/shop/e": record("10.0.0.5:80"),
+    "services/canary/a": record("10.0.0.1:80"),
+    "services/canary/b": record("10.0.0.1:81", weight=0.01),
     "services/Mail.EU/a": record("fd00::2"),
     "services/odd/a": record("/run/odd.sock"),
     "services/odd/b": record("a..b:1"),
@@ -50,8 +65,12 @@ IPV6 = "fd000000000000000000000000000001.addr.kv."
 WEB = ["1 2560 80 0a000001.addr.kv.", f"1 2560 82 {IPV6}", "1 5120 80 0a000002.addr.kv."]
 
 
+def resolve(host: str) -> list[IpAddress]:
+    return [ip_address("192.0.2.1"), ip_address("fd00::9")] if host == "db.example.com" else []
+
+
 def loaded(records: dict[str, bytes | None] = RECORDS) -> DnsResponder:
-    server = DnsResponder(ServiceZone("kv", 5))
+    server = DnsResponder(ServiceZone("kv", 5, resolve))
     server.update(records)
     return server
 
@@ -78,8 +97,16 @@ def texts(section: list[dns.rrset.RRset]) -> list[str]:
         ("_web._blue.service.kv", "SRV", WEB[:1]),
         ("blue.web.service.kv", "TXT", ['"id=a" "address=10.0.0.1:80" "version=2" "zone=a"']),
         ("twins.service.kv", "A", ["10.0.0.1"]),
-        ("twins.service.kv", "SRV", ["1 32767 81 0a000001.addr.kv.", "1 65535 80 0a000001.addr.kv."]),
-        ("db.service.kv", "A", ["db.example.com."]),
+        ("twins.service.kv", "SRV", ["1 32768 81 0a000001.addr.kv.", "1 65535 80 0a000001.addr.kv."]),
+        ("canary.service.kv", "SRV", ["1 655 81 0a000001.addr.kv.", "1 65535 80 0a000001.addr.kv."]),
+        ("v1.2.3.web.service.kv", "A", ["10.0.0.1"]),
+        ("_web._v1.2.3.service.kv", "SRV", WEB[:1]),
+        *((f"{name}.service.kv", "A", []) for name in ("2.3.web", "3.web", "_v1.2.3", "2.3", "3")),
+        ("db.service.kv", "A", ["192.0.2.1"]),
+        ("db.service.kv", "AAAA", ["fd00::9"]),
+        ("db.service.kv", "CNAME", []),
+        ("shop.service.kv", "A", ["10.0.0.1", "10.0.0.5", "192.0.2.1"]),
+        ("kv", "A", []),
         ("db.service.kv", "SRV", ["1 2560 5432 db.example.com."]),
         ("mail.eu.service.kv", "AAAA", ["fd00::2"]),
         (IPV6, "AAAA", ["fd00::1"]),
@@ -111,8 +138,41 @@ def test_each_instance_comes_first_in_turn_and_with_its_address() -> None:
         assert found == {"0a000001.addr.kv.": "10.0.0.1", "0a000002.addr.kv.": "10.0.0.2", IPV6: "fd00::1"}
 
 
+def test_an_srv_target_outside_the_zone_comes_with_its_addresses() -> None:
+    assert texts(ask(loaded(), "db.service.kv", "SRV").additional) == ["192.0.2.1", "fd00::9"]
+
+
+@pytest.mark.processes
+def test_the_command_resolves_host_names(tmp_path: Path) -> None:
+    with (
+        EmbeddedNode() as node,
+        Client(node.endpoint, timeout=SECONDS) as kv,
+        Daemons(tmp_path, node.endpoint) as daemons,
+    ):
+        port = daemons.name_server()
+        assert addresses(port, "db.service.kv") == []
+        kv.put("services/db/a", record("127.1:80"))  # a name to us, which the system resolves without a query
+        until(lambda: addresses(port, "db.service.kv") == ["127.0.0.1"])
+
+
+def test_cached_responses_follow_the_addresses_of_host_names() -> None:
+    known: dict[str, list[IpAddress]] = {}
+    zone = ServiceZone("kv", 5, lambda host: known.get(host, []))
+    server = DnsResponder(zone)
+    server.update({"services/a/1": record("b.service.kv:80"), "services/b/1": record("b.test:80")})
+    assert zone.external_hosts() == {"b.test"}
+    assert ask(server, "a.service.kv").rcode() == Rcode.SERVFAIL
+    known["b.test"] = [ip_address("192.0.2.1")]
+    server.forget_host_names()
+    assert texts(ask(server, "a.service.kv").answer) == ["192.0.2.1"]
+    assert ask(server, "a.service.kv", "AAAA").rcode() == Rcode.NOERROR
+    server.update({"services/b/1": record("10.0.0.1:80")})
+    assert texts(ask(server, "a.service.kv").answer) == ["10.0.0.1"]
+    assert not zone.external_hosts()
+
+
 def test_what_is_not_answered() -> None:
-    server = DnsResponder(ServiceZone("kv", 5))
+    server = DnsResponder(ServiceZone("kv", 5, resolve))
     assert ask(server, "web.service.kv").rcode() == Rcode.SERVFAIL
     server.update({})
     assert ask(server, "web.service.kv").rcode() == Rcode.NXDOMAIN
@@ -141,10 +201,12 @@ SERVICES = ["a", "A", "b", "a.b", "_a"]
 def test_kept_answers_are_those_of_a_new_server(steps: list[tuple[str, int, bool]]) -> None:
     server, records = loaded({}), {}
     for service, number, is_there in steps:
-        change = {f"services/{service}/{number}": record(f"10.0.0.{number}:80", tags=["a"]) if is_there else None}
+        change = {
+            f"services/{service}/{number}": record(f"10.0.0.{number}:80", tags=["a", "c.d"]) if is_there else None
+        }
         server.update(change)
         records |= change
-        for name in (*SERVICES, "_a._tcp", "_b._a", "_a.b._tcp", "a\\.b"):
+        for name in (*SERVICES, "_a._tcp", "_b._a", "_a.b._tcp", "a\\.b", "c.d.b", "_b._c.d", "d"):
             old, new = (ask(each, f"{name}.service.kv") for each in (server, loaded(records)))
             assert (old.rcode(), texts(old.answer)) == (new.rcode(), texts(new.answer))
 

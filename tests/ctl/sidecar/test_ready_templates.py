@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import http.client
+import io
 import json
 import os
+import re
 import socket
 import tempfile
 import threading
@@ -15,10 +17,12 @@ from pathlib import Path
 
 import pytest
 
+from recipes.ctl.cli import main
 from recipes.sync import Client, Put
 from recipes.testing import EmbeddedNode
 from tests.ctl.sidecar import traffic
-from tests.ctl.sidecar.daemons import SECONDS, TEMPLATES, Daemons, listens, needs
+from tests.ctl.sidecar.conftest import Hosts
+from tests.ctl.sidecar.daemons import PATH, SECONDS, TEMPLATES, Daemons, listens, needs
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -121,6 +125,47 @@ def test_pgbouncer(site: tuple[Client, Daemons], template: str) -> None:
     lead(kv, second.getsockname()[1])
     until(lambda: "SIGHUP" in daemons.log())
     check_login_reaches(second, b"mail")
+
+
+def render(daemons: Daemons, template: str, check: str = "") -> str:
+    """Write a file in this process, where the fixture ``hosts`` applies."""
+    said, path = io.BytesIO(), daemons.folder / "web.conf"
+    command = [
+        "template",
+        f"{TEMPLATES / template}:{path}",
+        "--once",
+        f"--check={check}",
+        f"--command-timeout={SECONDS}s",
+    ]
+    environ = {
+        "PATH": PATH,
+        "KVCTL_ENDPOINTS": daemons.endpoint,
+        "PATRONI_SCOPE": "orders",
+        "LISTEN": f"127.0.0.1:{free_port()}",
+    }
+    assert main(command, io.BytesIO(), said, said, environ) == 0, said.getvalue()
+    return path.read_text()
+
+
+@needs("haproxy", "nginx")
+def test_an_unresolvable_instance_is_left_out_and_a_canary_keeps_its_share(
+    site: tuple[Client, Daemons], hosts: Hosts
+) -> None:
+    kv, daemons = site
+    hosts.update({"b.test": ["::1", "127.0.0.2"], "c.test": ["127.0.0.4", "127.0.0.3"]})
+    for name, weight in (("a", 1), ("b", 0.01), ("c", 0.99)):
+        member = {"conn_url": f"postgres://{name}.test/postgres", "api_url": f"http://{name}.test/patroni"}
+        kv.put(f"/service/orders/members/{name}", json.dumps(member))
+        for service in ("web", "db"):
+            kv.put(f"services/{service}/{name}", json.dumps({"address": f"{name}.test:80", "weight": weight}))
+    (daemons.folder / "nginx.conf").write_text(traffic.NGINX)
+    haproxy, nginx = "haproxy -c -f {file}", f"nginx -p {daemons.folder} -e errors -c nginx.conf -t"
+    for template, check in (("haproxy.cfg.j2", haproxy), ("nginx.conf.j2", nginx)):
+        weights = re.findall(r"(\S+):80 weight.(\d+)", render(daemons, template, check))
+        assert weights == [("127.0.0.2", "2"), ("127.0.0.3", "99"), ("127.0.0.4", "99")]
+    servers = re.findall(r" server (\w+ \S+)", render(daemons, "haproxy-patroni.cfg.j2", haproxy))
+    assert servers == ["b 127.0.0.2:5432", "c 127.0.0.3:5432"] * 2
+    assert "host=b.test port=80" in render(daemons, "pgbouncer.ini.j2")
 
 
 @needs("nginx", "php")

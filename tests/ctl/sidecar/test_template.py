@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import os
 import secrets
 import signal
 import socket
+import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -15,9 +17,15 @@ from unittest.mock import Mock
 import pytest
 
 from recipes.ctl.cli import main
+from recipes.ctl.sidecar import resolver
+from recipes.ctl.sidecar.backends import Backend, scale_weights
+from recipes.ctl.sidecar.template import keeper
 from recipes.ctl.sidecar.template.keeper import Debouncer
+from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
+from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
+from tests.ctl.sidecar.conftest import Hosts
 from tests.ctl.sidecar.daemons import SECONDS, Daemons
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import refusing_port
@@ -121,6 +129,37 @@ def test_an_empty_list_is_written_where_nothing_is_lost_or_when_allowed(once: On
     assert FILE.read_text() == Path("first").read_text() == "{}"
 
 
+@pytest.mark.parametrize(
+    ("weights", "expected"),
+    [
+        ([], []),
+        ([5, 5], [1, 1]),
+        ([70, 30], [7, 3]),
+        ([0.99, 0.01], [99, 1]),
+        ([33, 33, 33, 1], [33, 33, 33, 1]),
+        ([1e300, 1e-300], [256, 1]),
+    ],
+)
+def test_weights_keep_their_ratio(weights: list[float], expected: list[int]) -> None:
+    backends = (Backend("", "", "", 0, weight, (), {}, "") for weight in weights)
+    assert [one.weight for one in scale_weights(backends, 256)] == expected
+
+
+def test_the_file_stays_if_no_host_resolves(once: Once, hosts: Hosts) -> None:
+    SOURCE.write_text("{{ resolve('a.test') }} {{ resolve('b.test') }}")
+    assert "resolve() is empty" in once("in.j2:out", code=1)
+    hosts["a.test"] = ["fd00::1"]
+    once("in.j2:out")
+    assert FILE.read_text() == "['fd00::1'] []"
+
+    addresses = {"a.test": ["10.0.0.1"], "b.test": []}
+    renderer = FileRenderer(TargetFile(SOURCE, FILE), Mock(), lambda _: addresses, {})
+    content = renderer.render(None)
+    addresses["a.test"] = []
+    with pytest.raises(RenderError, match="is empty"):
+        renderer.render(content)
+
+
 def test_without_servers_the_file_stays(once: Once) -> None:
     SOURCE.write_text("{{ key('a', 'default') }}")
     assert "no server" in once("in.j2:out", "--command-timeout=50ms", endpoint=f"127.0.0.1:{refusing_port()}", code=1)
@@ -147,6 +186,98 @@ def test_owner_mode_and_links_stay_and_equal_bytes_do_nothing(once: Once) -> Non
     assert (FILE.stat().st_mode & 0o777, FILE.stat().st_uid) == (0o640, owner)
     once("in.j2:link", "--mode=600")
     assert FILE.stat().st_mode & 0o777 == 0o600
+
+
+def test_the_acl_and_other_attributes_stay_and_none_is_inherited(once: Once) -> None:
+    def acl(user: int) -> bytes:
+        entries = [(1, 6, -1), (2, 4, user), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+    def attributes(name: str) -> dict[str, bytes]:
+        return {each: os.getxattr(name, each) for each in os.listxattr(name)}
+
+    Path("plain").write_text("old\n")
+    try:
+        os.setxattr(FILE, "system.posix_acl_access", acl(33))
+        os.setxattr(FILE, "user.note", b"kept")
+        os.setxattr(".", "system.posix_acl_default", acl(34))
+    except (AttributeError, OSError) as error:
+        pytest.skip(f"no ACLs here: {error}")
+    before = attributes("out"), attributes("plain")
+    for reload, code in (("false", 1), ("true", 0)):
+        once("in.j2:out", "in.j2:plain", f"--reload={reload}", code=code)
+        assert (attributes("out"), attributes("plain")) == before
+
+
+def refuse_rename(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    """Make renaming over the file fail."""
+    real = Path.replace
+
+    def replace(source: Path, target: Path) -> Path:
+        if target.name == FILE.name:
+            raise OSError(code, os.strerror(code))
+        return real(source, target)
+
+    monkeypatch.setattr(Path, "replace", replace)
+
+
+def test_a_mount_point_is_written_and_restored_in_place(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+    refuse_rename(monkeypatch, errno.EBUSY)
+    SOURCE.write_text("a longer text\n")
+    before = FILE.stat()
+    assert "a longer text" in once("in.j2:out", "--mode=600", "--reload=cat out; false", code=1)
+    assert (FILE.read_text(), FILE.stat().st_mode) == ("old\n", before.st_mode)
+    once("in.j2:out", "--mode=600")
+    assert (FILE.read_text(), FILE.stat().st_mode & 0o777, FILE.stat().st_ino) == (
+        "a longer text\n",
+        0o600,
+        before.st_ino,
+    )
+
+
+def test_a_failed_rename_leaves_no_copy_behind(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+    refuse_rename(monkeypatch, errno.EPERM)
+    assert "not permitted" in once("in.j2:out", code=1)
+    assert FILE.read_text() == "old\n"
+
+
+class StoppedError(Exception):
+    """Ends a command that follows the store."""
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_it_is_ready_with_a_file_that_has_to_stay(
+    once: Once, store: str, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
+) -> None:
+    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
+    SOURCE.write_text("{{ service('down') }}")
+    outage = [f"--endpoints=127.0.0.1:{refusing_port()}", "--command-timeout=50ms"]
+    with pytest.raises(StoppedError):
+        once("in.j2:out", "--once=false", *([] if is_reachable else outage))
+    assert FILE.read_text() == "old\n"
+
+
+def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
+    once: Once, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(keeper, "RETRY_SECONDS_MIN", 0.01)
+    with pytest.raises(StoppedError):
+        once("in.j2:first", "--once=false", "--reload=echo >> attempts; test $(wc -l < attempts) = 3")
+    assert (Path("first").read_text(), Path("attempts").read_text()) == ("new\n", "\n" * 3)
+
+
+def test_a_host_name_that_resolves_later_causes_a_round(
+    once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.01)
+    hosts["a.test"] = lambda: ["10.0.0.1"] if Path("other").exists() else []
+    SOURCE.write_text("{{ resolve('a.test')[0] }}")
+    Path("other.j2").write_text("written after the first attempt")
+    with pytest.raises(StoppedError):
+        once("in.j2:first", "other.j2:other", "--once=false", "--wait=0s")
+    assert Path("first").read_text() == "10.0.0.1"
 
 
 def test_an_owner_that_cannot_be_kept_is_named(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,8 +16,9 @@ from recipes.ctl.core.application import connected
 from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.dns.listener import listening
+from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.ctl.sidecar.serving import require, until_stopped, when_reachable
-from recipes.ctl.sidecar.view import Selection, SteadyView
+from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
 from recipes.formats import ROOT
 
 _DOMAIN = re.compile(r"(?=.{1,128}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
@@ -42,19 +43,28 @@ def run(invocation: Invocation) -> None:
         addresses = [parse_listen(text) for text in flags.texts("listen") or [""]]
     except ValueError:
         raise bad_args("--listen: give addresses with ports, such as 127.0.0.1:8600,[::1]:8600") from None
-    responder = DnsResponder(ServiceZone(domain, int(ttl)))
+    resolver = HostResolver(lambda: responder.forget_host_names())
+    zone = ServiceZone(domain, int(ttl), resolver.addresses)
+    responder: DnsResponder = DnsResponder(zone)
+
+    def update(changes: Changes) -> None:
+        responder.update(changes)
+        hosts = zone.external_hosts()
+        resolver.keep_only(hosts)
+        resolver.follow(hosts)
 
     async def serve(client: Client) -> None:
         async with AsyncExitStack() as stack:
+            stack.callback(resolver.close)
             places = []
             for host, port in addresses:
                 try:
                     places.append(await stack.enter_async_context(listening(host, port, responder.answer)))
                 except OSError as error:
                     raise CommandError(EXIT_ERROR, f"cannot listen on {host}:{port}: {error.strerror}") from None
-            view = SteadyView(client, lambda changes, _: responder.update(changes))
+            view = SteadyView(client, lambda changes, _: update(changes))
             stack.push_async_callback(view.close)
-            responder.update(await when_reachable(lambda: view.read(Selection(ROOT, True))))
+            update(await when_reachable(lambda: view.read(Selection(ROOT, True))))
             invocation.line(f"Answering for *.service.{domain} at {', '.join(places)}")
             invocation.stdout.flush()
             tell_ready()

@@ -24,7 +24,7 @@ from dns.rdataclass import RdataClass
 from dns.rdatatype import RdataType
 from dns.rdtypes.IN.SRV import SRV
 
-from recipes.ctl.sidecar.dns.zone import ServiceZone
+from recipes.ctl.sidecar.dns.zone import HOST_NAMES, ServiceZone
 from recipes.ctl.sidecar.view import Changes
 
 UDP_BYTES_MAX = 8192
@@ -80,7 +80,12 @@ class DnsResponder:
         """Take changed registrations."""
         self._is_loaded = True
         for key, value in changes.items():
-            self._forget(self._zone.update(key, value))
+            for subject in self._zone.update(key, value):
+                self._forget(subject)
+
+    def forget_host_names(self) -> None:
+        """Drop the cached responses that depend on the addresses of host names."""
+        self._forget(HOST_NAMES)
 
     def answer(self, message: bytes, is_tcp: bool) -> bytes | None:
         """Return the answer to a message; None if it is no question."""
@@ -122,16 +127,17 @@ class DnsResponder:
             return Rcode.REFUSED
         if not self._is_loaded:
             return Rcode.SERVFAIL
-        response.flags |= Flag.AA
         records = zone.records(asked.name, asked.rdtype)
+        if not records and asked.rdtype in (RdataType.A, RdataType.AAAA) and zone.is_unresolved(asked.name):
+            return Rcode.SERVFAIL
+        response.flags |= Flag.AA
         if not records:
             response.authority.append(self._rrset(zone.origin, zone.soa))
             return Rcode.NXDOMAIN if records is None else Rcode.NOERROR
         random.shuffle(records)  # for clients whose questions are never the same, as with a new cookie in each
         response.answer.extend(self._rrset(asked.name, record) for record in records)
         for target in dict.fromkeys(record.target for record in records if isinstance(record, SRV)):
-            if (address := zone.address(target)) is not None:
-                response.additional.append(self._rrset(target, address))
+            response.additional.extend(self._rrset(target, address) for address in zone.addresses(target))
         return Rcode.NOERROR
 
     def _rrset(self, name: dns.name.Name, record: Rdata) -> dns.rrset.RRset:

@@ -2,26 +2,28 @@
 
 ==========================  ===============================================================
 ``web.service``             A, AAAA, SRV and TXT of the instances of ``web`` that want calls
-``blue.web.service``        of those with the tag ``blue``
+``blue.web.service``        of those with the tag ``blue``; a tag may contain dots
 ``_web._tcp.service``       as ``web.service`` (RFC 2782); so are ``_udp`` and, for a tag, ``_web._blue``
 ``0a000005.addr``           10.0.0.5: the target of an SRV record has to be a name
 ==========================  ===============================================================
 
 A name with names below it exists, since NXDOMAIN would deny those too (RFC 8020).
+
+Host names are flattened into addresses. A CNAME could name only one instance, and must not stand beside the service's
+SRV and TXT records (RFC 1034, 3.6.2).
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from collections.abc import Callable, Iterable, Sequence
+from ipaddress import ip_address
 
 import dns.name
 from dns.rdata import Rdata
 from dns.rdataclass import IN
 from dns.rdatatype import RdataType
-from dns.rdtypes.ANY.CNAME import CNAME
 from dns.rdtypes.ANY.NS import NS
 from dns.rdtypes.ANY.SOA import SOA
 from dns.rdtypes.ANY.TXT import TXT
@@ -31,13 +33,18 @@ from dns.rdtypes.IN.SRV import SRV
 
 from recipes.client.keys import to_bytes
 from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
+from recipes.ctl.sidecar.resolver import IpAddress, parse_ip
 
 WEIGHT = 2560
-"""The SRV weight of our 1.0. haproxy divides by 256, so smaller numbers would all be the same to it."""
+"""The SRV weight of our 1.0, or of a service's smallest weight below that. haproxy divides by 256, and rounds up."""
 
 TEXT_STRINGS_MAX = 64
 """Strings in the TXT record of one instance: a message has 64 KiB for all."""
 
+HOST_NAMES = b"."
+"""The subject of the names whose records depend on instances' host names; any change may affect them."""
+
+_DESCRIPTIONS = (RdataType.SRV, RdataType.TXT)
 _STRING_BYTES = 255
 _HEXADECIMAL = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
@@ -45,13 +52,20 @@ _HEXADECIMAL = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 class ServiceZone:
     """The services as a DNS zone.
 
+    Args:
+        domain: What all names end in.
+        ttl: The TTL of all records, in seconds.
+        resolve: Returns the known addresses of one of the :meth:`external_hosts`, without blocking.
+
     Attributes:
         origin: The domain.
         ttl: Seconds for which an answer may be kept, a negative one too.
         soa: The zone's SOA record. Its serial stays, since there are no transfers.
     """
 
-    def __init__(self, domain: str, ttl: int) -> None:
+    def __init__(self, domain: str, ttl: int, resolve: Callable[[str], Sequence[IpAddress]]) -> None:
+        self._resolve = resolve
+        self._own_suffixes = (f".service.{domain}", f".addr.{domain}")
         self.origin = dns.name.from_text(domain)
         self.ttl = ttl
         server, mailbox = (dns.name.from_text(label, self.origin) for label in ("ns", "hostmaster"))
@@ -59,28 +73,40 @@ class ServiceZone:
         self._apex = [self.soa, NS(IN, RdataType.NS, server)]
         self._services: dict[bytes, dict[str, Backend | None]] = {}
         self._parents: Counter[bytes] = Counter()
+        self._external: dict[str, str] = {}
 
-    def update(self, key: str, value: bytes | None) -> bytes:
-        """Take a registration, or with None its end; return the :meth:`subject` of the names that it concerns."""
+    def update(self, key: str, value: bytes | None) -> set[bytes]:
+        """Take a registration, or with None its end; return the :meth:`subject` of each name that it concerns."""
         service = to_bytes(service_of(key)).lower()
-        labels = service.split(b".")
         instances = self._services.setdefault(service, {})
-        if len(labels) > 1 and (key in instances) == (value is None):
-            parents = Counter(b".".join(labels[start:]) for start in range(1, len(labels)))
-            self._parents = self._parents - parents if value is None else self._parents + parents
-        if value is None:
-            instances.pop(key, None)
-        else:
-            instances[key] = read_backend(key, value)
+        old = _parents(service, instances.pop(key)) if key in instances else []
+        new = []
+        self._external.pop(key, None)
+        if value is not None:
+            backend = instances[key] = read_backend(key, value)
+            new = _parents(service, backend)
+            if backend and self._is_external(backend.host):
+                self._external[key] = backend.host
         if not instances:
             del self._services[service]
-        return labels[-1]
+        self._parents.update(new)
+        for parent in old:
+            self._parents[parent] -= 1
+            if not self._parents[parent]:
+                del self._parents[parent]
+        return {HOST_NAMES, *(name.rpartition(b".")[2] for name in (service, *old, *new))}
+
+    def external_hosts(self) -> set[str]:
+        """Return the instances' host names that this zone cannot resolve by itself."""
+        return set(self._external.values())
 
     def subject(self, name: dns.name.Name) -> bytes:
-        """Return the last label of the services on which a name's records depend."""
+        """Return the last label of the services on which a name's records depend, or :data:`HOST_NAMES`."""
         match self._labels(name):
-            case [*_, label, b"service"]:
-                return label.rpartition(b".")[2]
+            case [*labels, b"service"] if labels:
+                if any(one.host and not parse_ip(one.host) for one in self._backends(labels) or ()):
+                    return HOST_NAMES
+                return labels[-1].rpartition(b".")[2]
         return b""
 
     def records(self, name: dns.name.Name, kind: RdataType) -> list[Rdata] | None:
@@ -91,64 +117,104 @@ class ServiceZone:
                 found = self._apex
             case [b"service" | b"addr" | b"ns"]:
                 found = ()
-            case [_, b"addr"] if (address := self.address(name)) is not None:
-                found = [address]
+            case [label, b"addr"] if _HEXADECIMAL.fullmatch(label):
+                found = self.addresses(name)
             case [*labels, b"service"] if (backends := self._backends(labels)) is not None:
-                found = self._describe(backends, kind)
+                found = self._describe(backends, kind) if kind in _DESCRIPTIONS else self.addresses(name)
             case _:
                 return None
-        return [one for one in dict.fromkeys(found) if kind == RdataType.ANY or one.rdtype in (kind, RdataType.CNAME)]
+        return [one for one in dict.fromkeys(found) if kind in (RdataType.ANY, one.rdtype)]
 
-    def address(self, name: dns.name.Name) -> Rdata | None:
-        """Return the address that a name below ``addr`` stands for; None for any other name."""
-        match self._labels(name):
-            case [label, b"addr"] if _HEXADECIMAL.fullmatch(label):
-                return _address_record(ip_address(bytes.fromhex(label.decode())))
-        return None
+    def addresses(self, name: dns.name.Name) -> list[Rdata]:
+        """Return the A and AAAA records of a name in the domain, or of an instance's host name."""
+        text = name.to_text(omit_final_dot=True).lower()
+        hosts = [text, f"{text}."] if self._is_external(text) else self._hosts(name)
+        found = (address for host in hosts for address in self._ips(host))
+        return list(map(_address_record, dict.fromkeys(found)))
+
+    def is_unresolved(self, name: dns.name.Name) -> bool:
+        """Return whether a name stands for hosts, none of which has a known address."""
+        hosts = self._hosts(name)
+        return bool(hosts) and not any(map(self._ips, hosts))
+
+    def _ips(self, host: str) -> Sequence[IpAddress]:
+        return [address] if (address := parse_ip(host)) else self._resolve(host)
+
+    def _is_external(self, host: str) -> bool:
+        return bool(host) and not self._is_own(host) and not parse_ip(host)
+
+    def _is_own(self, host: str) -> bool:
+        return host.removesuffix(".").endswith(self._own_suffixes)
+
+    def _hosts(self, name: dns.name.Name) -> list[str]:
+        """Return the IP addresses and external hosts behind a name; services may refer to each other, in cycles too."""
+        hosts, names = [], [name]
+        for each in names:  # grows meanwhile
+            match self._labels(each):
+                case [label, b"addr"] if _HEXADECIMAL.fullmatch(label):
+                    hosts.append(str(ip_address(bytes.fromhex(label.decode()))))
+                case [*labels, b"service"] if labels:
+                    for host in (one.host for one in self._backends(labels) or () if one.host):
+                        if not self._is_own(host):
+                            hosts.append(host)
+                        elif (alias := dns.name.from_text(host)) not in names:
+                            names.append(alias)
+        return hosts
 
     def _labels(self, name: dns.name.Name) -> list[bytes]:
         """Return the labels before the domain in small letters, those of RFC 2782 in the plain form."""
         labels = [label.lower() for label in name.relativize(self.origin).labels]
-        match labels:
-            case [first, *rest, tag, b"service"] if first.startswith(b"_") and tag.startswith(b"_"):
-                return [*([] if tag in (b"_tcp", b"_udp") else [tag[1:]]), first[1:], *rest, b"service"]
-        return labels
+        marked = [place for place, label in enumerate(labels) if label.startswith(b"_")]
+        if len(marked) < 2 or marked[0] != 0 or labels[-1] != b"service":
+            return labels
+        service, tag = labels[: marked[-1]], labels[marked[-1] : -1]
+        tag = [] if tag in ([b"_tcp"], [b"_udp"]) else [tag[0][1:], *tag[1:]]
+        return [*tag, service[0][1:], *service[1:], b"service"]
 
     def _backends(self, labels: Sequence[bytes]) -> list[Backend] | None:
+        """Return the instances that the labels select: by a service's name, or else by a tag and a service's name."""
         whole = b".".join(labels)
         if whole in self._services:
             return [one for one in self._services[whole].values() if one]
-        if (instances := self._services.get(b".".join(labels[1:]))) and len(labels) > 1:
-            return [one for one in instances.values() if one and labels[0] in map(bytes.lower, map(to_bytes, one.tags))]
-        return [] if whole in self._parents or (len(labels) == 1 and whole.startswith(b"_")) else None
+        exists = whole in self._parents or (len(labels) == 1 and whole.startswith(b"_"))
+        found = []
+        for cut in range(1, len(labels)):
+            if instances := self._services.get(b".".join(labels[cut:])):
+                wanted = b".".join(labels[:cut])
+                tagged = [(tag, one) for one in instances.values() if one for tag in _tags(one)]
+                found += [one for tag, one in tagged if tag == wanted]
+                exists |= cut == 1 or any(tag.endswith(b"." + wanted) for tag, _ in tagged)
+        return found if found or exists else None
 
     def _describe(self, backends: Sequence[Backend], kind: RdataType) -> Iterable[Rdata]:
-        if kind == RdataType.SRV:
-            reachable = [one for one in backends if one.port]
-            scale = min([WEIGHT, *(0xFFFF / one.weight for one in reachable)])
-            return (SRV(IN, kind, 1, max(1, int(one.weight * scale)), one.port, self._target(one)) for one in reachable)
         if kind == RdataType.TXT:
             return map(_text_record, backends)
-        addresses = [_address_record(address) for one in backends if (address := _ip(one.host))]
-        hosts = [one.host for one in backends if one.host]
-        if hosts and not addresses:  # an alias can have only one target, and no address beside it
-            return [CNAME(IN, RdataType.CNAME, dns.name.from_text(min(hosts)))]
-        return addresses
+        reachable = [one for one in backends if one.port]
+        weights = [one.weight for one in reachable]
+        largest = max(weights, default=1)
+        top = min(0xFFFF, WEIGHT * largest / min([1, *weights]))
+        return (
+            SRV(IN, kind, 1, max(1, round(one.weight / largest * top)), one.port, self._target(one))
+            for one in reachable
+        )
 
     def _target(self, backend: Backend) -> dns.name.Name:
-        if address := _ip(backend.host):
+        if address := parse_ip(backend.host):
             return dns.name.from_text(f"{address.packed.hex()}.addr", self.origin)
         return dns.name.from_text(backend.host)
 
 
-def _ip(host: str) -> IPv4Address | IPv6Address | None:
-    try:
-        return ip_address(host)
-    except ValueError:
-        return None
+def _tags(backend: Backend) -> list[bytes]:
+    return [to_bytes(tag).lower() for tag in backend.tags]
 
 
-def _address_record(address: IPv4Address | IPv6Address) -> Rdata:
+def _parents(service: bytes, backend: Backend | None) -> list[bytes]:
+    """Return the intermediate names that exist because a service's name or a tag contains dots."""
+    names = [service, *(b"_._" + tag for tag in (_tags(backend) if backend else ()) if b"." in tag)]
+    return [name[place + 1 :] for name in names for place, byte in enumerate(name) if byte == ord(".")]
+
+
+def _address_record(address: IpAddress) -> Rdata:
     return A(IN, RdataType.A, str(address)) if address.version == 4 else AAAA(IN, RdataType.AAAA, str(address))
 
 

@@ -3,12 +3,17 @@
 A copy of each old file, or a mark that there was none, lies beside it from before the rename until after the reload.
 One that is found later tells of a process that was killed in between: the file may be neither checked nor loaded, so it
 is installed once more.
+
+A file that is a mount point, such as ``/etc/hosts`` in a container, cannot be replaced; it is overwritten in place.
 """
 
 from __future__ import annotations
 
+import errno
+import logging
 import os
 import shlex
+import shutil
 import signal
 import stat
 import subprocess
@@ -22,11 +27,15 @@ from kvserver.inputs import read_file
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from recipes.ctl.sidecar.template.targets import TargetFile
 
+logger = logging.getLogger(__name__)
+
 NEW_FILE = "{file}"
 """In a check, stands for the new file before it is renamed. A check without it runs after the rename."""
 
 OUTPUT_BYTES_MAX = 4096
 """So much of the end of a failed check's or reload's output is shown."""
+
+_CONTENT_ATTRIBUTES = {"security.capability", "security.evm", "security.ima"}  # valid for the old content only
 
 
 class InstallError(Exception):
@@ -102,15 +111,38 @@ def _replace(target: TargetFile, undo: ExitStack) -> None:
         mark = _beside(target, "none")
         mark.touch()
         undo.callback(mark.unlink, missing_ok=True)
-    _beside(target, "new").replace(path)
-    if old.exists():
-        undo.callback(old.replace, path)
-    else:
         undo.callback(path.unlink, missing_ok=True)
+    else:
+        undo.callback(_restore, old, path)
+    _move(_beside(target, "new"), path)
+
+
+def _restore(old: Path, path: Path) -> None:
+    if content_of(old) == content_of(path) and old.stat().st_mode == path.stat().st_mode:
+        old.unlink()  # the file may be one that cannot be replaced
+    else:
+        _move(old, path)
+
+
+def _move(source: Path, path: Path) -> None:
+    """Rename a file; or copy it into place, if the destination is a mount point."""
+    try:
+        source.replace(path)
+    except OSError as error:
+        if error.errno != errno.EBUSY:
+            raise
+        with open(source, "rb") as new, open(path, "r+b") as file:  # not truncated first: readers never see it empty
+            if source.stat().st_mode != path.stat().st_mode:
+                shutil.copymode(source, path)
+            shutil.copyfileobj(new, file)
+            file.truncate()
+            file.flush()
+            os.fsync(file.fileno())
+        source.unlink()
 
 
 def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
-    """Make a durable file with the owner and, unless one is given, the mode of another one, if that exists."""
+    """Make a durable file with the owner, attributes and (unless one is given) mode of another, if that exists."""
     model = like.stat() if like.exists() else None
     if mode is None and model is not None:
         mode = stat.S_IMODE(model.st_mode)
@@ -123,11 +155,40 @@ def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
                 except PermissionError:
                     owner = f"{model.st_uid}:{model.st_gid}"
                     raise PermissionError(f"{like} belongs to {owner}: run kvctl as that user and group") from None
+                _copy_attributes(like, path)
             if mode is not None:
                 os.fchmod(file.fileno(), mode)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
+
+
+def _copy_attributes(source: Path, path: Path) -> None:
+    """Copy extended attributes, such as an SELinux label. Only failure to keep the ACL (``system.*``) is an error."""
+    if sys.platform == "linux":
+        wanted, present = _attributes(source), _attributes(path)
+        for name in sorted((wanted.keys() | present.keys()) - _CONTENT_ATTRIBUTES, reverse=True):  # user.* needs mode w
+            is_acl = name.startswith("system.")
+            try:
+                if name in wanted and wanted[name] != present.get(name):
+                    os.setxattr(path, name, wanted[name])
+                elif name not in wanted and is_acl:  # inherited from the directory
+                    os.removexattr(path, name)
+            except OSError as error:
+                if is_acl:
+                    raise OSError(f"the ACL of {source} cannot be kept: {error.strerror}") from None
+                logger.warning("%s loses its extended attribute %s: %s", source, name, error.strerror)
+
+
+def _attributes(path: Path) -> dict[str, bytes]:
+    if sys.platform != "linux":
+        return {}
+    try:
+        return {name: os.getxattr(path, name) for name in os.listxattr(path)}
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return {}
 
 
 def _run(commands: Sequence[str], environ: Mapping[str, str], seconds: float) -> None:

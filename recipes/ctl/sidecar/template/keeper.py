@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import difflib
 import math
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 
 from kvserver.supervisor import tell_ready
+from kvserver.textfile import readable
 from recipes.client.client import Client
 from recipes.client.keys import to_text
 from recipes.ctl.core.exits import EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.ctl.sidecar.serving import on_hangup, when_reachable
 from recipes.ctl.sidecar.template.installing import InstallError, content_of, install
 from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
@@ -21,6 +25,14 @@ from recipes.errors import ClientError, DeadlineExceededError
 
 URGENT_SECONDS = 0.2
 """After an outage changes wait only so long, for those that other watches bring of the same moment."""
+
+RETRY_SECONDS_MIN = 2.0
+RETRY_SECONDS_MAX = 60.0
+"""After a failed write, check or reload, the delay before the next attempt doubles between these."""
+
+FIRST_LOOKUP_SECONDS = 10.0
+LOOKUP_SECONDS = 1.0
+"""How long the first round, and a later one, waits for a new host name. A slower response causes another round."""
 
 
 class Debouncer:
@@ -63,27 +75,49 @@ class FileKeeper:
         self._changes = Debouncer(self._flags.seconds("wait"), self._flags.seconds("max-wait"))
         self._view = SteadyView(client, lambda _, is_late: self._changes.note(is_urgent=is_late))
         self._read_in_round: dict[Selection, Mapping[str, bytes]] = {}
+        self._resolver = HostResolver(self._changes.note)
+        self._hosts_in_round: set[str] = set()
+        self._lookup_seconds = FIRST_LOOKUP_SECONDS
         self._was_refused = False
+        self._needs_retry = False
+        self._is_ready = False
         try:
-            self._renderers = {target: FileRenderer(target, self._read, invocation.environ) for target in targets}
+            self._renderers = {
+                target: FileRenderer(target, self._read, self._resolve, invocation.environ) for target in targets
+            }
         except RenderError as error:
             raise CommandError(EXIT_INVALID_INPUT, str(error)) from None
 
     async def follow(self) -> None:
-        """Write the files at once, after changes, and at SIGHUP, until cancelled.
+        """Write the files immediately, after changes and failures, and at SIGHUP, until cancelled.
 
         Raises:
             CommandError: the servers refused a read before all files were written once. No change would ever follow.
         """
-        is_ready = False
+        was_current, delay = False, RETRY_SECONDS_MIN
         on_hangup(lambda: self._changes.note(is_urgent=True))
         while True:
-            if await when_reachable(self.update) and not is_ready:
-                is_ready = True
-                tell_ready()
-            if self._was_refused and not is_ready:
+            was_current |= await when_reachable(self._update_or_keep)
+            if self._was_refused and not was_current:
                 raise CommandError(EXIT_ERROR, None)
-            await self._changes.wait()
+            self._notify_if_ready()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(delay if self._needs_retry else None):
+                    await self._changes.wait()
+            delay = min(2 * delay, RETRY_SECONDS_MAX) if self._needs_retry else RETRY_SECONDS_MIN
+
+    async def _update_or_keep(self) -> bool:
+        try:
+            return await self.update()
+        except ClientError:  # the cluster is unreachable, and existing files stay in use
+            self._notify_if_ready()
+            raise
+
+    def _notify_if_ready(self) -> None:
+        """Notify systemd once every file exists, even if it is an earlier one that had to stay."""
+        if not self._is_ready and all(os.path.exists(target.destination) for target in self._renderers):
+            self._is_ready = True
+            tell_ready()
 
     async def update(self) -> bool:
         """Write what has changed; return whether all files are current.
@@ -91,8 +125,8 @@ class FileKeeper:
         Raises:
             ClientError: no server answers for what a template reads for the first time.
         """
-        self._read_in_round = {}
-        self._was_refused = False
+        self._read_in_round, self._hosts_in_round = {}, set()
+        self._was_refused = self._needs_retry = False
         is_current = True
         for group in self._groups:
             updating = self._loop.run_in_executor(None, self._update, group)
@@ -102,13 +136,23 @@ class FileKeeper:
                 await asyncio.gather(updating, return_exceptions=True)  # leave no file unchecked
                 raise
             is_current &= updating.result()
+        self._resolver.keep_only(self._hosts_in_round)
+        self._lookup_seconds = LOOKUP_SECONDS
         if is_current:  # a template that failed has not read all that it needs
             await self._view.keep_only(self._read_in_round)
         return is_current
 
     async def aclose(self) -> None:
         """Stop following the store."""
+        self._resolver.close()
         await self._view.close()
+
+    async def _look_up(self, hosts: Collection[str]) -> dict[str, list[str]]:
+        """Return the addresses of hosts; IPv6 only where there is no IPv4, since many programs listen on IPv4 alone."""
+        if lookups := self._resolver.follow(hosts):
+            await asyncio.wait(lookups, timeout=self._lookup_seconds)
+        found = {host: self._resolver.addresses(host) for host in hosts}
+        return {host: [str(ip) for ip in ips if ip.version == ips[0].version] for host, ips in found.items()}
 
     # on the thread
 
@@ -122,6 +166,10 @@ class FileKeeper:
                 raise
         return self._read_in_round[selection]
 
+    def _resolve(self, hosts: Collection[str]) -> Mapping[str, list[str]]:
+        self._hosts_in_round.update(hosts)
+        return asyncio.run_coroutine_threadsafe(self._look_up(hosts), self._loop).result()
+
     def _update(self, group: Sequence[TargetFile]) -> bool:
         try:
             contents = {target: self._renderers[target].render(content_of(target.destination)) for target in group}
@@ -134,6 +182,7 @@ class FileKeeper:
         except DeadlineExceededError:  # an OSError too
             raise
         except (RenderError, InstallError, OSError) as error:
+            self._needs_retry |= not isinstance(error, RenderError)
             names = ", ".join(str(target.destination) for target in group)
             self._invocation.complain(f"{names} left unchanged, since {error}")
             return False
@@ -146,4 +195,5 @@ class FileKeeper:
             for data in (content_of(target.destination) or b"", content)
         )
         for line in difflib.unified_diff(old, new, name, name):
+            line = readable(line, keep="\n\t")
             self._invocation.write(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n")

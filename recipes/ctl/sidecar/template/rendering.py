@@ -2,6 +2,7 @@
 
 A list that has become empty keeps its last entries, so that one lost service neither empties the file nor holds up the
 changes of the others. At the start no last entries are known: then an empty list leaves an existing file as it is.
+So does a round in which ``resolve()`` finds no address for any host.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import dataclasses
 import json
 import logging
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Collection, Iterable, Mapping, Sized
 from copy import copy
 from datetime import date
 from pathlib import Path
@@ -24,7 +25,7 @@ from kvserver.inputs import read_file
 from kvserver.textfile import decode_text
 from recipes.client.keys import to_bytes, to_text
 from recipes.config.syntax import Ambiguous, Loader
-from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
+from recipes.ctl.sidecar.backends import Backend, ResolvedBackend, read_backend, scale_weights, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.view import Selection
 from recipes.errors import DeadlineExceededError, UnavailableError
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 Entries = TypeVar("Entries", bound=Sized)
 
 _REQUIRED = object()
+_RESOLVED = "resolve()"
 
 
 class RenderError(Exception):
@@ -54,6 +56,7 @@ class FileRenderer:
     Args:
         target: The file and its template.
         read: Returns the values of a selection by key.
+        resolve: Returns the IP addresses of each host; none for one that cannot be resolved.
         environ: What ``env`` reads.
 
     Raises:
@@ -61,10 +64,15 @@ class FileRenderer:
     """
 
     def __init__(
-        self, target: TargetFile, read: Callable[[Selection], Mapping[str, bytes]], environ: Mapping[str, str]
+        self,
+        target: TargetFile,
+        read: Callable[[Selection], Mapping[str, bytes]],
+        resolve: Callable[[Collection[str]], Mapping[str, list[str]]],
+        environ: Mapping[str, str],
     ) -> None:
         self._target = target
         self._read = read
+        self._resolve = resolve
         self._environ = environ
         self._files: set[str] = set()
         self._last_lists: dict[str, Sized] | None = None
@@ -74,7 +82,13 @@ class FileRenderer:
             loader=jinja2.FunctionLoader(self._load), undefined=_Undefined, keep_trailing_newline=True
         )
         self._jinja.globals.update(
-            service=self._service, services=self._services, key=self._key, ls=self._ls, tree=self._tree, env=self._env
+            service=self._service,
+            services=self._services,
+            key=self._key,
+            ls=self._ls,
+            tree=self._tree,
+            env=self._env,
+            resolve=self._addresses,
         )
         self._jinja.filters.update(
             from_json=lambda text: json.loads(decode_text(to_bytes(str(text)))),
@@ -82,6 +96,7 @@ class FileRenderer:
             to_json=_to_json,
             to_yaml=_to_yaml,
             split_url=lambda text: urlsplit(str(text)),
+            scale_weights=scale_weights,
         )
         self._jinja.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": _plain}
         try:
@@ -105,7 +120,9 @@ class FileRenderer:
         except Exception as error:  # a template is a program, and can raise anything
             raise self._explain(error) from None
         empty = [call for call, entries in self._lists.items() if not entries]
-        if empty and self._last_lists is None and present and present != content:
+        if self._last_lists is not None:
+            empty = [call for call in empty if call == _RESOLVED]
+        if empty and present and present != content:
             raise RenderError(f"{empty[0]} is empty; --allow-empty writes the file all the same")
         self._last_lists = self._lists
         self._kept &= self._lists.keys()
@@ -142,11 +159,29 @@ class FileRenderer:
 
     # What templates call. Arguments pass through str(), which raises for a name that is not defined.
 
-    def _service(self, name: str, tag: str = "", *, allow_empty: bool = False) -> list[Backend]:
+    def _service(self, name: str, tag: str = "", *, resolve: bool = False, allow_empty: bool = False) -> list[Backend]:
         records = self._read(Selection(Native().prefix(str(name)), True))
         found = [one for record in records.items() if (one := read_backend(*record)) and (not tag or tag in one.tags)]
         found.sort(key=lambda one: (one.address, one.id))  # not by id alone, which may be new after each restart
-        return self._guard(f"service({name!r}, {tag!r})" if tag else f"service({name!r})", found, allow_empty)
+        arguments = f"{name!r}, {tag!r}" if tag else repr(name)
+        if resolve:
+            return self._guard(f"service({arguments}, resolve=true)", self._resolved(found), allow_empty)
+        return self._guard(f"service({arguments})", found, allow_empty)
+
+    def _resolved(self, backends: list[Backend]) -> list[Backend]:
+        addresses = self._resolve({one.host for one in backends})
+        return [
+            dataclasses.replace(one, host=address, weight=one.weight / len(addresses[one.host]))
+            for one in (ResolvedBackend(**dataclasses.asdict(each), host_name=each.host) for each in backends)
+            for address in addresses[one.host]
+        ]
+
+    def _addresses(self, host: str | None, *, allow_empty: bool = False) -> list[str]:
+        name = str(host or "")
+        found = self._resolve([name])[name]
+        if not allow_empty and not self._target.allow_empty:
+            self._lists[_RESOLVED] = self._lists.get(_RESOLVED) or found
+        return list(found)
 
     def _services(self, *, allow_empty: bool = False) -> list[str]:
         records = self._read(Selection(ROOT, True))

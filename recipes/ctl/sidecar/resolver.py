@@ -1,0 +1,98 @@
+"""The IP addresses of instances that register with a host name, kept current in the background.
+
+Lookups use the system's resolver, on threads of their own, so a name that is unknown or slow does not delay the others.
+A name loses its addresses when the resolver says that it has none, but not when the resolver is unreachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+logger = logging.getLogger(__name__)
+
+REFRESH_SECONDS = 10.0
+"""Between two lookups of an instance's host name: the system's resolver does not report a TTL."""
+
+LOOKUPS_MAX = 64
+"""Concurrent lookups of host names; each occupies a thread."""
+
+IpAddress = IPv4Address | IPv6Address
+
+_NO_ADDRESS = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)}
+
+
+def parse_ip(host: str) -> IpAddress | None:
+    """Return the address if the host is one, and None if it is a name."""
+    try:
+        return ip_address(host)
+    except ValueError:
+        return None
+
+
+class HostResolver:
+    """Follows host names.
+
+    Args:
+        on_change: Called when the addresses of a name have changed.
+    """
+
+    def __init__(self, on_change: Callable[[], object]) -> None:
+        self._on_change = on_change
+        self._threads = ThreadPoolExecutor(LOOKUPS_MAX, "resolver")
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._addresses: dict[str, list[IpAddress]] = {}
+
+    def addresses(self, host: str) -> list[IpAddress]:
+        """Return the known addresses of a host, sorted, IPv4 first."""
+        return [address] if (address := parse_ip(host)) else self._addresses.get(host, [])
+
+    def follow(self, hosts: Iterable[str]) -> list[asyncio.Future[None]]:
+        """Start following hosts. Return a future for each new name, which is done after its first lookup."""
+        started = []
+        for host in hosts:
+            if host and host not in self._tasks and not parse_ip(host):
+                started.append(asyncio.get_running_loop().create_future())
+                self._tasks[host] = asyncio.create_task(self._refresh(host, started[-1]))
+        return started
+
+    def keep_only(self, hosts: Collection[str]) -> None:
+        """Stop following all other hosts."""
+        for host in self._tasks.keys() - hosts:
+            self._tasks.pop(host).cancel()
+            self._addresses.pop(host, None)
+
+    def close(self) -> None:
+        """Stop following, without waiting for lookups in flight."""
+        self.keep_only(())
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def _refresh(self, host: str, first_lookup: asyncio.Future[None]) -> None:
+        logged = ""
+        while True:
+            found = known = self.addresses(host)
+            try:
+                found = await asyncio.get_running_loop().run_in_executor(self._threads, _look_up, host)
+                logged = ""
+            except (OSError, ValueError) as error:  # ValueError: not a valid name
+                if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESS:
+                    found = []
+                outcome = "its last addresses stay in use" if found else "it is left out"
+                if outcome != logged:
+                    logger.warning("cannot resolve the host %r (%s): %s", host, error, outcome)
+                logged = outcome
+            if found != known:
+                self._addresses[host] = found
+                self._on_change()
+            if not first_lookup.done():
+                first_lookup.set_result(None)
+            await asyncio.sleep(REFRESH_SECONDS)
+
+
+def _look_up(host: str) -> list[IpAddress]:
+    found = {ip_address(entry[4][0]) for entry in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    return sorted(found, key=lambda address: (address.version, address.packed))
