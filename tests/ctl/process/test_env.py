@@ -121,7 +121,8 @@ async def test_the_rollout_waits_until_a_failed_machine_is_back(endpoint: str, k
 async def test_the_rollout_waits_for_an_inner_run_to_register(endpoint: str, kv: Client, tmp_path: Path) -> None:
     await kv.put("app/size", "1")
     (tmp_path / "1").touch()
-    inner = kvctl_command(endpoint, *RUN, "--drain=0", f"--check=test -e {tmp_path}/$size", "--check-interval=500ms")
+    check = (f"--check=test -e {tmp_path}/$size", "--check-interval=500ms", "--check-failures=1000")
+    inner = kvctl_command(endpoint, *RUN, "--drain=0", *check)
     async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
         assert await line_of(env) == "1"
         await kv.put("app/size", "2")

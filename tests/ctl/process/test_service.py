@@ -65,11 +65,15 @@ async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(e
 
 @pytest.mark.parametrize(
     ("flag", "sent", "received"),
-    [("", signal.SIGQUIT, "QUIT"), ("usr1", signal.SIGTERM, "USR1"), ("SIGUSR1", signal.SIGUSR1, "USR1")],
+    [
+        ("", signal.SIGQUIT, signal.SIGQUIT),
+        ("usr1", signal.SIGTERM, signal.SIGUSR1),
+        ("SIGUSR1", signal.SIGUSR1, signal.SIGUSR1),
+    ],
 )
-async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag: str, sent: int, received: str):
-    script = f"trap 'exit 7' {received}; echo ready; while read line; do echo $line; done"
-    async with kvctl(endpoint, *RUN, "--drain=1h", f"--stop-signal={flag}", "--", "bash", "-c", script) as run:
+async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag: str, sent: int, received: int):
+    script = "ulimit -c 0; echo ready; exec cat"
+    async with kvctl(endpoint, *RUN, "--drain=1h", f"--stop-signal={flag}", "--", "sh", "-c", script) as run:
         await line_of(run)
         await registered(kv, "up")
         run.send_signal(sent)
@@ -77,7 +81,7 @@ async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag
         run.stdin.write(b"still here\n")
         assert await line_of(run) == "still here"
         run.terminate()
-        assert (await end_of(run))[0] == 7
+        assert (await end_of(run))[0] == 128 + received
 
 
 async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint: str, kv: Client) -> None:

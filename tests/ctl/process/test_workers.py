@@ -122,13 +122,14 @@ async def test_a_missing_program_costs_no_try(endpoint: str, side: Side, tmp_pat
     assert await side.take() == (b"a", 1)
 
 
-async def test_a_stop_signal_lets_the_program_finish_and_takes_no_more(endpoint: str, side: Side) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP])
+async def test_a_stop_signal_lets_the_program_finish_and_takes_no_more(endpoint: str, side: Side, number: int) -> None:
     await side.put("a")
     await side.put("b")
     script = "trap 'exit 0' USR2; trap 'echo alive' USR1; echo begun; while :; do sleep 0.05; done"
     async with kvctl(endpoint, *side.works, "--drain=5m", "--", "sh", "-c", script) as worker:
         await line_of(worker)
-        worker.send_signal(signal.SIGQUIT if isinstance(side, QueueSide) else signal.SIGHUP)
+        worker.send_signal(number)
         worker.send_signal(signal.SIGUSR1)
         assert await line_of(worker) == "alive"
         worker.send_signal(signal.SIGUSR2)
