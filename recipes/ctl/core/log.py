@@ -10,6 +10,8 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import BinaryIO
 
+from kvserver.textfile import readable
+
 PENDING_LINES_MAX = 10_000
 """Lines that wait for a stalled reader; further ones are counted and dropped."""
 
@@ -48,10 +50,7 @@ class BackgroundLog(io.TextIOBase):
             if self._pending.qsize() <= 1 and (count := self._dropped - reported):  # the last may be the end marker
                 reported += count
                 text += f"{count} log lines were dropped: the reader of stderr was too slow\n"
-            try:
-                data = text.encode("utf-8", "surrogateescape")
-            except UnicodeEncodeError:
-                data = text.encode("utf-8", "backslashreplace")
+            data = readable(text, keep="\n\t").encode()  # lines quote names and errors from the store
             with suppress(OSError):  # a closed pipe or a full disk: there is nowhere to report it, and work goes on
                 write_unbuffered(self._stream, data)
 

@@ -135,3 +135,10 @@ def test_dropped_log_lines_are_counted(monkeypatch: pytest.MonkeyPatch, is_block
         lines = reading.result().strip().decode().splitlines()
     dropped = sum(int(line.split()[0]) for line in lines if "dropped" in line)
     assert (lines.count("line") + dropped, dropped >= 6) == (10, True)
+
+
+def test_the_log_escapes_control_characters_but_keeps_lines() -> None:
+    stream = io.BytesIO()
+    with log.BackgroundLog(stream) as background:
+        background.write("job \x1b[2J\udcff failed:\n\tné\n")
+    assert stream.getvalue().decode() == "job \\x1b[2J\\xff failed:\n\tné\n"

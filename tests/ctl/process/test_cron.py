@@ -99,7 +99,7 @@ async def test_exit_codes_and_the_end_of_the_output_are_kept(endpoint: str, kv: 
         size, err = await ending
     assert (size, err.count(b"disk full"), b"Traceback" in err) == (20_000_010, 5, False)
     assert (await kvctl_here(endpoint, "cron", "bad"))[1].split()[-3:] == ["3", "disk", "full"]
-    assert (await kvctl_here(endpoint, "cron", "flood"))[1].endswith(" the end\n")
+    assert (await kvctl_here(endpoint, "cron", "flood"))[1].endswith(" the\\x1bend\n")
     (run,) = json.loads((await kvctl_here(endpoint, "cron", "flood", "-w", "json"))[1])
     assert (len(run["output"]), run["began"] > run["time"]) == (2048, True)
 
