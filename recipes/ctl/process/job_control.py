@@ -27,7 +27,7 @@ class JobControl:
     Args:
         pass_on: Sends a signal to the programs, to their whole groups if told so; returns whether there are any.
         on_stop: Called with a signal that asks kvctl to end.
-        stop_signals: Those that do, beside SIGINT, SIGTERM and SIGQUIT.
+        stop_signals: Those that do, besides SIGINT and SIGTERM.
     """
 
     def __init__(
@@ -69,12 +69,12 @@ class JobControl:
     def _take(self, number: int) -> None:
         if number == signal.SIGTSTP:
             self._suspend(os.getpid(), number)
-        elif number == signal.SIGQUIT or number in self._stop_signals:
+        elif number in self._stop_signals:
             self._on_stop(number)
         else:
             # What a terminal sends is for the group. The others mean "reload" to a server, and would kill its workers.
-            passed = self._pass_on(number, number == signal.SIGWINCH)
-            if not passed and number == signal.SIGHUP:
+            passed = self._pass_on(number, number in (signal.SIGQUIT, signal.SIGWINCH))
+            if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
                 self._on_stop(number)
 
     def started(self, pid: int, interactive: bool) -> None:

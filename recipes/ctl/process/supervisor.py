@@ -88,7 +88,7 @@ class Supervisor:
         self._environ = _encoded(invocation.environ)
         self._drains = drains
         self._program_signal = stop_signal_of(invocation)
-        self._stop_signals = {self._program_signal}
+        self._stop_signals = {self._program_signal, SIGQUIT} if self._program_signal else set()
         self._link = link
         self._listener: threading.Thread | None = None
         self._children: dict[int, Child] = {}
@@ -99,9 +99,9 @@ class Supervisor:
         self._job = JobControl(self._pass_on, self._asked_to_stop, self._stop_signals)
         return self
 
-    def stop_at_hangup(self) -> None:
-        """Treat SIGHUP as a request to stop, also while programs run: they are short-lived, with nothing to reload."""
-        self._stop_signals.add(SIGHUP)
+    def stop_at(self, *numbers: int) -> None:
+        """Treat these signals as requests to stop instead of forwarding them; for commands that run short jobs."""
+        self._stop_signals.update(numbers)
 
     def stop_relaying(self) -> None:
         """Let SIGHUP, Ctrl-Z and their kind act on kvctl itself again: its program is not run from here."""
@@ -225,8 +225,8 @@ class Supervisor:
         if number == self._program_signal or (number == SIGQUIT and self._program_signal):
             number = signal.SIGTERM
         for child in self._programs():
-            if number == signal.SIGINT or (number == SIGQUIT and not self._drains):
-                child.stopped = True  # no KILL follows: to many programs these two mean less than "end"
+            if number == signal.SIGINT:  # no KILL follows: to many programs Ctrl-C means less than "end"
+                child.stopped = True
                 child.send_signal(number, to_group=True)
                 continue
             if number == SIGQUIT:  # the image's stop signal, so the one that its programs expect

@@ -22,7 +22,7 @@ from recipes.ctl.core.exits import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.process.supervisor import SIGQUIT, Supervisor, first_of
 from recipes.ctl.process.system import through_shell
 from recipes.ctl.sidecar.crontab import Crontab, CrontabEntry
 from recipes.ctl.sidecar.serving import on_hangup
@@ -93,6 +93,7 @@ class CrontabRunner:
 
     async def run(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
         """Run the jobs, reloading the file at SIGHUP, until kvctl is to end; then wait for the runs in progress."""
+        programs.stop_at(SIGQUIT)
         await first_of(programs.stopping.wait(), self._serve(entries, client, programs))
 
     async def _serve(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:

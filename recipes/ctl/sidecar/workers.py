@@ -26,7 +26,7 @@ from recipes.ctl.core.exits import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor, first_of
 from recipes.errors import ClientError
 from recipes.groupsubscriber import Delivery
 from recipes.groupsubscriber.programs import ProgramSubscriber
@@ -74,7 +74,7 @@ def consume(invocation: Invocation) -> None:
 def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awaitable[None]]) -> None:
     async def serve(client: Client, programs: Supervisor) -> int:
         worker = _ProgramWorker(invocation, programs)
-        programs.stop_at_hangup()
+        programs.stop_at(SIGHUP, SIGQUIT)
         await loop(worker, client)
         if worker.failure is not None:
             raise worker.failure

@@ -66,7 +66,7 @@ async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(e
 @pytest.mark.parametrize(
     ("flag", "sent", "received"),
     [
-        ("", signal.SIGQUIT, signal.SIGQUIT),
+        ("QUIT", signal.SIGQUIT, signal.SIGQUIT),
         ("usr1", signal.SIGTERM, signal.SIGUSR1),
         ("SIGUSR1", signal.SIGUSR1, signal.SIGUSR1),
     ],
@@ -82,6 +82,19 @@ async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag
         assert await line_of(run) == "still here"
         run.terminate()
         assert (await end_of(run))[0] == 128 + received
+
+
+async def test_sigquit_for_a_thread_dump_stops_nothing(endpoint: str, kv: Client) -> None:
+    script = "import signal, sys; signal.signal(3, lambda *_: print('dump')); print('ready'); sys.stdin.read()"
+    async with kvctl(endpoint, *RUN, "--drain=0s", "--", sys.executable, "-uSc", script) as run:
+        await line_of(run)
+        await registered(kv, "up")
+        for _ in range(2):
+            run.send_signal(signal.SIGQUIT)
+            assert await line_of(run) == "dump"
+        await registered(kv, "up")
+        run.terminate()
+        assert (await end_of(run))[0] == 143
 
 
 async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint: str, kv: Client) -> None:
