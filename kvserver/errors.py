@@ -425,6 +425,17 @@ class MemberRemovedError(StartupError):
     """This member was removed from its cluster; nothing is wrong, and nothing is left to do for it."""
 
 
+class MemberFencedError(StartupError):
+    """The data directory was rolled back or cloned, and must never take part in its cluster again."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"{reason}. This data directory is fenced, since its votes could lose acknowledged writes. To use the "
+            "machine again, add it as a new member with an empty --data-dir; 'member remove' the former one unless "
+            "another machine runs it"
+        )
+
+
 class ConfigError(StartupError):
     """A flag, environment variable or configuration file is wrong; names it and its value."""
 

@@ -436,6 +436,9 @@ JOIN_CONNECTIONS_MAX = 100
 JOIN_UPKEEP_SECONDS = 0.5
 """How often a member looks whether its certificates, revocation lists and keys are current."""
 
+JOIN_CLONE_CHECK_SECONDS = 10.0
+"""How often the only member of a cluster looks for a clone of itself."""
+
 JOIN_RENEWAL_PAUSE_SECONDS = 3600.0
 """The pause after a renewal that did not help, since clocks differ: the cluster lists each certificate for good."""
 

@@ -29,7 +29,7 @@ from kvserver.api.timing import CallTimes
 from kvserver.config import STREAMS_UNLIMITED, Config
 from kvserver.config.joining import CLUSTER_FOLDER
 from kvserver.duties import begin_duty
-from kvserver.errors import MemberRemovedError, StartupError
+from kvserver.errors import MemberFencedError, MemberRemovedError, StartupError
 from kvserver.flags import address_of
 from kvserver.metrics import Metrics
 from kvserver.node.core import leader_calls
@@ -122,11 +122,11 @@ class Server:
             raise
 
     async def _start(self, *, was_removed: bool) -> None:
-        """Start the member; with ``--join`` a new one whenever it turns out to have been removed."""
+        """Start the member; with ``--join`` a new one whenever it turns out to be removed or fenced."""
         while True:
             try:
                 return await self._start_member(was_removed=was_removed)
-            except MemberRemovedError:
+            except (MemberRemovedError, MemberFencedError):
                 if not self._given.join:
                     raise
                 was_removed = True
@@ -217,6 +217,7 @@ class Server:
             engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
             if self._attendant is not None:
                 self._attendant.attend(config, engine, network, metrics, runner.end_removed)
+                self._attendant.watch_for_clones(config, engine, runner.receiver.fence)
             else:
                 machine.settings_listeners.append(self._attend_if_wanted)
                 self._attend_if_wanted()
@@ -420,7 +421,7 @@ class Server:
         if not isinstance(error, MemberRemovedError):
             # What this member has in memory may not be on its disk: nobody may read it, not even while it stops.
             web.abort()
-        elif self._given.join:
+        if self._given.join and isinstance(error, MemberRemovedError | MemberFencedError):
             if self._is_serving:  # else the start sees the error, or it is stopping
                 self._is_serving = False
                 self._rejoining = asyncio.create_task(self._rejoin())

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -73,6 +74,9 @@ class Arrival:
         self._clock = clock
         self._rng = rng
         self._token = JoinToken.read(config.token_file)
+        self._process_id = secrets.token_hex(8)
+        """Recognizes this process among the responses; a clone has the same machine id at first."""
+        self._is_id_from_disk = True
         self._formation: Formation | None = None
         self._failures: list[KvError] = []
         """Why addresses did not answer in this round."""
@@ -135,6 +139,9 @@ class Arrival:
             if not peer_urls:
                 return "this machine does not find itself at an address of --join, and no member of a cluster either"
             machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
+            if self._is_id_from_disk and not Formation.may_keep_id(machine, home.record.promise):
+                self._begin_anew(beginning.content)
+                machine = replace(machine, id=home.record.id)
             self._formation = Formation(
                 machine, size, self._rng, promise=home.record.promise, content=beginning.content
             )
@@ -161,7 +168,8 @@ class Arrival:
 
     def _begin_anew(self, content: str) -> None:
         """Take a new id: what was promised or asked for under the old one does not hold."""
-        self._home.save(MachineRecord(content=content))
+        self._home.renew_identity(content)
+        self._is_id_from_disk = False
         self._formation = None
 
     def _hindrance(self, beginning: Beginning) -> Hindrance:
@@ -188,7 +196,7 @@ class Arrival:
 
     def _find(self, answers: dict[str, Json]) -> tuple[str, ...]:
         """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
-        own = [url for url, answer in answers.items() if answer["id"] == self._home.record.id]
+        own = [url for url, answer in answers.items() if answer.get("process") == self._process_id]
         listen_url = self._config.listen_peer_urls[0]
         seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
         return tuple((own or seen)[:1])
@@ -198,7 +206,11 @@ class Arrival:
         if record.cluster_id:
             raise KvError(f"{record.name} is starting", Code.UNAVAILABLE)
         if request["ask"] == "standing":
-            return {"id": record.id, "standing": self._formation and self._formation.standing()}
+            return {
+                "id": record.id,
+                "process": self._process_id,
+                "standing": self._formation and self._formation.standing(),
+            }
         if request["ask"] == "proposal" and record.promise and record.promise.cluster_id == request["cluster_id"]:
             return {"files": record.proposed[str(record.promise.cluster_id)]}
         raise KvError("the machine that was asked has begun anew", Code.UNAVAILABLE)

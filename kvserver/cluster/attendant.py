@@ -12,6 +12,7 @@ from kvserver.cluster import addresses, restoring
 from kvserver.cluster.arrival import Arrival
 from kvserver.cluster.authorities import MEMBERS_CA
 from kvserver.cluster.channel import Answerer, UnknownTokenError, call
+from kvserver.cluster.clones import watch_for_clones
 from kvserver.cluster.healing import Healer
 from kvserver.cluster.home import OPERATOR_URL, Home
 from kvserver.cluster.ledger import TrustLedger
@@ -165,6 +166,13 @@ class Attendant:
         engine.machine.settings_listeners.append(upkeep.note_first_token)
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
         self._tasks = [begin_duty(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
+
+    def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
+        """Begin to look for another process with this member's id at ``--join``, after :meth:`attend`."""
+        assert self._registrar is not None
+        own_urls, process_id = config.initial_advertise_peer_urls, self._registrar.process_id
+        work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
+        self._tasks.append(begin_duty(work, "looks for clones"))
 
     async def finish_founding(self) -> None:
         """Return when a cluster that this member has founded has its first settings, or the member has stopped."""

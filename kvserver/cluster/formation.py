@@ -194,6 +194,14 @@ class Formation:
         self._seen: tuple[Applicant, ...] = ()
         self._hindrance = Hindrance.NONE
 
+    @staticmethod
+    def may_keep_id(machine: Applicant, promise: Charter | None) -> bool:
+        """Return whether a machine that starts may use the id on its disk, which may have come with an image.
+
+        Only a promise needs the id, and names the one address that it belongs to. A new id is as safe as a new disk.
+        """
+        return promise is not None and machine in promise.founders
+
     def standing(self) -> Standing:
         """Return what to answer the others."""
         return Standing(self._machine, _ids(self._seen), self._promise, 0, self._hindrance, self._content)

@@ -7,7 +7,7 @@
     member/cluster/operator.*        where and how commands on this machine reach the server
     member/cluster/others.urls       its --join, then where the other members were, to ask them without the log
     member/cluster/restore/          what ``kvserver restore`` left for the next founding
-    replaced-<member id>/            what was ``member`` when the machine was removed from its cluster
+    replaced-<member id>/            what was ``member`` when the member was removed or fenced
 
 It is all inside ``member``, so that an id cannot outlive the log that says how it has voted. Each write is durable when
 it returns.
@@ -40,6 +40,7 @@ _OPERATOR_TOKEN = "operator.token"
 OPERATOR_URL = "operator.url"
 _OTHERS = "others.urls"
 _ASIDE = "replaced-"
+_MACHINE_KEYS = ("member.key", "admin.key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,12 +151,17 @@ class Home:
                 for name in KEYS:
                     (folder / name).unlink(missing_ok=True)
 
+    def renew_identity(self, content: str) -> None:
+        """Take a new id, and drop the keys made for the former one: another machine may have copies of both."""
+        for name in _MACHINE_KEYS:
+            (self.path / name).unlink(missing_ok=True)
+        self.save(MachineRecord(content=content))
+
     def signing_request(self, name: str, hosts: Sequence[str]) -> SigningRequest:
         """Return the request for this machine's certificates. Its keys are made once, and never leave it."""
-        names = ("member.key", "admin.key")
-        self.write({one: new_key().decode() for one in names if not (self.path / one).exists()})
+        self.write({one: new_key().decode() for one in _MACHINE_KEYS if not (self.path / one).exists()})
         return SigningRequest(
-            name, hosts, *(public_key_of(key.encode()).decode() for key in self.read(*names).values())
+            name, hosts, *(public_key_of(key.encode()).decode() for key in self.read(*_MACHINE_KEYS).values())
         )
 
     def operator_token(self) -> JoinToken:
@@ -229,6 +235,6 @@ class Home:
             )
             return
         log.warning(
-            "this member was removed from its cluster: its data is put aside, and the machine joins anew",
+            "this member was removed or fenced: its data is put aside, and the machine joins as a new member",
             extra={"kept-in": [str(path) for path in kept]},
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 
 from cryptography import x509
 
@@ -54,6 +55,8 @@ class Registrar:
         self._ledger = ledger
         self._signer = signer
         self._healer = healer
+        self.process_id = secrets.token_hex(8)
+        """Tells this process from a clone of its member."""
         self._operator = home.operator_token().verifier()
         self._commands = {
             "tokens": self._tokens,
@@ -145,6 +148,7 @@ class Registrar:
         cluster_id = engine.machine.headers.cluster_id
         return {
             "id": machine.id,
+            "process": self.process_id,
             "standing": Standing(machine, promise=self._home.record.promise, cluster_id=cluster_id),
             "caller": host,
             "names": {url: one.name for one in engine.machine.membership.members() for url in one.peer_urls},

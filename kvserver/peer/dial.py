@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
 from tornado.httputil import HTTPHeaders, HTTPInputError, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
@@ -13,7 +14,7 @@ from tornado.tcpclient import TCPClient
 
 from kvserver import limits
 from kvserver.flags import Address, address_of
-from kvserver.peer.identity import CLUSTER_HEADER, RefusedError
+from kvserver.peer.identity import CLUSTER_HEADER, PROCESS_HEADER, RETRY, RefusedError
 from kvserver.security.credentials import CertificateRefusedError, Credentials
 from kvserver.security.failures import meaning_of
 
@@ -132,7 +133,14 @@ async def _exchange(stream: IOStream, url: str, path: str, headers: Mapping[str,
     return answer
 
 
-async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> IOStream:
+class Upgraded(NamedTuple):
+    """A connection of frames, and the process at its other end; 0.3.0 names none."""
+
+    stream: IOStream
+    process_id: str
+
+
+async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> Upgraded:
     """Open a connection of frames to a member.
 
     Raises:
@@ -144,8 +152,10 @@ async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: 
         reason = answer.body.decode(errors="replace").strip() or f"HTTP status {answer.status}"
         if CLUSTER_HEADER not in answer.headers:
             raise UnreachableError(f"{url}: {reason}")  # a port that is encrypted now, or something else than a member
+        if answer.status == RETRY:
+            raise UnreachableError(f"{url}: {reason}")
         raise RefusedError(answer.status, reason)
-    return answer.stream
+    return Upgraded(answer.stream, answer.headers.get(PROCESS_HEADER, ""))
 
 
 def take_socket(stream: IOStream) -> socket.socket:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from kvserver.flags import parse_urls
 from kvserver.node.core.cluster_version import is_too_old
 from kvserver.peer.codec import PROTOCOL
+from kvserver.raft import Acknowledged
 from kvserver.version import PEER_VERSION
 
 MESSAGES_PATH = "/kvserver/messages"
@@ -20,10 +21,18 @@ SNAPSHOTS_PATH = "/kvserver/snapshots"
 """Where a connection for one snapshot begins."""
 
 CLUSTER_HEADER = "X-Etcd-Cluster-ID"
+PROCESS_HEADER = "X-Server-Process"
+_ACKNOWLEDGED = "X-Raft-Acknowledged"
 _FROM, _TO, _URLS, _VERSION = "X-Server-From", "X-Raft-To", "X-PeerURLs", "X-Server-Version"
 
 GONE = 410
 """Status for a member that was removed from the cluster."""
+DUPLICATE = 409
+"""Status for a process whose member id another one runs under; see ``incumbent``."""
+RETRY = 503
+"""Status for a process that may still turn out to be such a one."""
+
+_NOTHING = Acknowledged()
 
 
 class RefusedError(Exception):
@@ -45,6 +54,9 @@ class Caller(NamedTuple):
     peer_urls: tuple[str, ...]
     release: str
     """The etcd release that it follows, and its data format."""
+    process_id: str
+    acknowledged: Acknowledged
+    """What it has witnessed of the member that it calls."""
 
 
 class Identity(NamedTuple):
@@ -53,9 +65,11 @@ class Identity(NamedTuple):
     cluster_id: int
     member_id: int
     peer_urls: tuple[str, ...]
+    process_id: str = ""
+    """Random, and new at each start: tells two processes with one member id apart."""
 
-    def headers(self, to_id: int) -> dict[str, str]:
-        """Return the headers of an upgrade to a member."""
+    def headers(self, to_id: int, acknowledged: Acknowledged = _NOTHING) -> dict[str, str]:
+        """Return the headers of an upgrade to a member, of which this one has witnessed ``acknowledged``."""
         return {
             "Connection": "Upgrade",
             "Upgrade": PROTOCOL,
@@ -64,6 +78,8 @@ class Identity(NamedTuple):
             _TO: f"{to_id:x}",
             _URLS: ",".join(self.peer_urls),
             _VERSION: PEER_VERSION,
+            PROCESS_HEADER: self.process_id,
+            _ACKNOWLEDGED: ",".join(f"{number:d}" for number in (*acknowledged[:3], *acknowledged.committed)),
         }
 
     def check(self, headers: Mapping[str, str], is_removed: Callable[[int], bool], agreed: str) -> Caller:
@@ -87,15 +103,17 @@ class Identity(NamedTuple):
                 f"cluster ID mismatch: member {from_id:x} belongs to cluster {cluster_id:x}, this member to "
                 f"{self.cluster_id:x}; check --initial-cluster and --initial-cluster-token of both",
             )
+        process_id = headers.get(PROCESS_HEADER, "")
+        # Its own call reaches a member that has taken over the address of another one.
+        if from_id == self.member_id and (to_id == from_id or process_id != self.process_id):
+            raise RefusedError(
+                412, f"two members run with the ID {from_id:x}: stop one of them; data directories cannot be copied"
+            )
         if to_id != self.member_id:
             raise RefusedError(
                 412,
                 f"this is member {self.member_id:x}, not {to_id:x}; unless it is replacing that one, check the peer "
                 "URLs of both",
-            )
-        if from_id == self.member_id:
-            raise RefusedError(
-                412, f"two members run with the ID {from_id:x}: stop one of them; data directories cannot be copied"
             )
         if is_removed(from_id):
             raise RefusedError(GONE, f"member {from_id:x} was removed from the cluster")
@@ -114,7 +132,16 @@ class Identity(NamedTuple):
                 f"member {from_id:x} speaks version {release}, and the cluster has agreed on {agreed}, which all its "
                 "members understood: start it with the release that the others run",
             )
-        return Caller(from_id, urls, release)
+        return Caller(from_id, urls, release, process_id, _acknowledged_of(headers))
+
+
+def _acknowledged_of(headers: Mapping[str, str]) -> Acknowledged:
+    text = headers.get(_ACKNOWLEDGED, "0,0,0,0,0")
+    try:
+        term, has_voted, log_index, commit_term, commit_index = map(int, text.split(","))
+    except ValueError:
+        raise RefusedError(400, f"{_ACKNOWLEDGED}: expected five numbers, found {text[:40]!r}") from None
+    return Acknowledged(term, bool(has_voted), log_index, (commit_term, commit_index))
 
 
 def _id_of(headers: Mapping[str, str], name: str) -> int:

@@ -20,17 +20,26 @@ class Incoming:
     Args:
         sock: the connection.
         from_id: the member at its other end.
+        process_id: that member's process.
         to_id: this member.
         receiver: gets the messages and questions.
         on_lost: told once why it ended.
     """
 
-    __slots__ = ("_connection", "_receiver", "_seen_bytes", "_silent_checks", "from_id", "to_id")
+    __slots__ = ("_connection", "_receiver", "_seen_bytes", "_silent_checks", "from_id", "process_id", "to_id")
 
     def __init__(
-        self, sock: socket.socket, *, from_id: int, to_id: int, receiver: Receiver, on_lost: Callable[[str], None]
+        self,
+        sock: socket.socket,
+        *,
+        from_id: int,
+        process_id: str,
+        to_id: int,
+        receiver: Receiver,
+        on_lost: Callable[[str], None],
     ) -> None:
         self.from_id = from_id
+        self.process_id = process_id
         self.to_id = to_id
         self._receiver = receiver
         self._seen_bytes = 0

@@ -9,12 +9,16 @@ The network implements :class:`kvserver.node.core.transport.Transport`. Between 
 each carries the messages and questions of the member that opened it. A snapshot transfer has a connection of its own. A
 member may connect that this one does not know yet, because this one lags behind the membership change. The newcomer is
 answered at the peer URLs that it names, or it could never bring this member up to date.
+
+The request that opens a connection also exposes copied disks. It says what the caller has witnessed of the callee,
+which is fenced if it has less, and which process calls, so that both connections lead to the same one (``incumbent``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -25,9 +29,10 @@ from kvserver.metrics import Value
 from kvserver.node.core.transport import Done, NotAskedError, Receiver
 from kvserver.peer import snapshots
 from kvserver.peer.codec import MessageEncoder, PeerProtocolError
-from kvserver.peer.dial import UnreachableError, take_socket, upgrade
-from kvserver.peer.identity import MESSAGES_PATH, SNAPSHOTS_PATH, Caller, Identity, RefusedError
+from kvserver.peer.dial import UnreachableError, Upgraded, take_socket, upgrade
+from kvserver.peer.identity import DUPLICATE, MESSAGES_PATH, RETRY, SNAPSHOTS_PATH, Caller, Identity, RefusedError
 from kvserver.peer.incoming import Incoming
+from kvserver.peer.incumbent import Verdict
 from kvserver.peer.outgoing import Outgoing
 from kvserver.peer.port import Hosts, Pages, PeerPort
 from kvserver.raft import Message, MessageType
@@ -118,12 +123,13 @@ class Network:
             is_removed: whether a member was removed from the cluster.
             on_removed: called when another member says that this one was.
         """
-        self._identity = identity
+        # Not from the injected generator, which two processes may have seeded alike.
+        self._identity = identity = identity._replace(process_id=secrets.token_hex(8))
         self._receiver = receiver
         self._is_removed = is_removed
         self._on_removed = on_removed
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="kvserver-received-snapshot")
-        self._port.start(Hosts(identity, is_removed, self._accept, self._accept_snapshot, pages))
+        self._port.start(Hosts(identity, is_removed, self._admit, self._accept, self._accept_snapshot, pages))
         self._pinger = self._loop.call_later(limits.PEER_PING_SECONDS, self._ping)
         self._connect()
 
@@ -239,8 +245,7 @@ class Network:
             self._reach(member_id, urls)
 
     def _reach(self, member_id: int, urls: tuple[str, ...]) -> None:
-        identity = self._identity
-        assert identity is not None
+        assert self._receiver is not None
         known = self._outgoing.get(member_id)
         if known is not None and known.urls == urls:
             return
@@ -248,8 +253,13 @@ class Network:
             known.move(urls)
             return
 
-        async def dial(url: str) -> IOStream:
-            return await upgrade(url, MESSAGES_PATH, identity.headers(member_id), self._credentials)
+        async def dial(url: str) -> Upgraded:
+            return await self._upgrade(member_id, url, MESSAGES_PATH)
+
+        def connected() -> None:
+            incoming = self._incoming.get(member_id)
+            if incoming is not None and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
+                incoming.close("another process responds at the member's address")  # a clone dials again
 
         def gone() -> None:
             if self._receiver is not None:
@@ -263,7 +273,15 @@ class Network:
             rng=self._rng,
             on_removed=self._on_removed,
             on_gone=gone,
+            on_duplicate=self._receiver.fence,
+            on_connected=connected,
         )
+
+    async def _upgrade(self, member_id: int, url: str, path: str) -> Upgraded:
+        assert self._identity is not None
+        assert self._receiver is not None
+        headers = self._identity.headers(member_id, self._receiver.acknowledged_by(member_id))
+        return await upgrade(url, path, headers, self._credentials)
 
     def _ping(self) -> None:
         self._pinger = self._loop.call_later(limits.PEER_PING_SECONDS, self._ping)
@@ -273,7 +291,6 @@ class Network:
             incoming.check()
 
     async def _send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
-        assert self._identity is not None
         member_id = message.to_id
         stream: IOStream | None = None
         arrived = False
@@ -281,8 +298,7 @@ class Network:
             outgoing = self._outgoing.get(member_id)
             if outgoing is None:
                 raise UnreachableError(f"no way to member {member_id:x}")
-            headers = self._identity.headers(member_id)
-            stream = await upgrade(outgoing.url, SNAPSHOTS_PATH, headers, self._credentials)
+            stream, _ = await self._upgrade(member_id, outgoing.url, SNAPSHOTS_PATH)
             size = await snapshots.send(stream, message, chunks)
             arrived = True
             log.info("member %x has the snapshot, %d bytes", member_id, size)
@@ -301,6 +317,25 @@ class Network:
             done(arrived)
 
     # -- coming in ------------------------------------------------------------------------------------------------
+
+    def _judge(self, member_id: int, process_id: str) -> Verdict:
+        outgoing = self._outgoing.get(member_id)
+        return Verdict.ADMIT if outgoing is None else outgoing.incumbent.judge(process_id, self._clock.monotonic())
+
+    def _admit(self, caller: Caller) -> None:
+        """Check that this member was not rolled back, and that the caller is no clone."""
+        assert self._receiver is not None
+        member_id = caller.member_id
+        self._receiver.check_acknowledged(member_id, caller.acknowledged)
+        verdict = self._judge(member_id, caller.process_id)
+        if verdict is Verdict.RETRY:
+            raise RefusedError(RETRY, f"still connected to another process of member {member_id:x}")
+        if verdict is Verdict.DUPLICATE:
+            raise RefusedError(
+                DUPLICATE,
+                f"two members run with the ID {member_id:x}: the data directory was cloned, and the one at "
+                f"{self._outgoing[member_id].url} remains the member",
+            )
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:
         assert self._identity is not None
@@ -322,6 +357,7 @@ class Network:
         incoming = Incoming(
             take_socket(stream),
             from_id=member_id,
+            process_id=caller.process_id,
             to_id=self._identity.member_id,
             receiver=self._receiver,
             on_lost=lost,

@@ -23,7 +23,7 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
 
-from tornado.iostream import IOStream, StreamClosedError
+from tornado.iostream import StreamClosedError
 
 from kvserver import limits
 from kvserver.errors import TimeoutConnectionLostError
@@ -32,8 +32,9 @@ from kvserver.node.core.transport import Done, NotAskedError
 from kvserver.peer import codec
 from kvserver.peer.codec import PeerProtocolError
 from kvserver.peer.connection import Connection
-from kvserver.peer.dial import UnreachableError, take_socket
-from kvserver.peer.identity import GONE, RefusedError
+from kvserver.peer.dial import UnreachableError, Upgraded, take_socket
+from kvserver.peer.identity import DUPLICATE, GONE, RefusedError
+from kvserver.peer.incumbent import Incumbent
 from kvserver.runtime import Clock, Rng
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,7 @@ ROUND_TRIP_BOUNDS_SECONDS = tuple(0.0001 * 2**power for power in range(16))
 
 _PING = struct.Struct("<d")
 
-Dial = Callable[[str], Awaitable[IOStream]]
+Dial = Callable[[str], Awaitable[Upgraded]]
 """Opens an upgraded stream to a peer URL; raises UnreachableError or RefusedError."""
 
 
@@ -58,6 +59,8 @@ class Outgoing:
         rng: jitter.
         on_removed: called when the member says that this one was removed from the cluster.
         on_gone: called when the member's machine says that nobody listens there.
+        on_duplicate: called with the reason when the member says that this process is a duplicate.
+        on_connected: called when :attr:`incumbent` is that of a new connection.
     """
 
     def __init__(
@@ -70,6 +73,8 @@ class Outgoing:
         rng: Rng,
         on_removed: Callable[[], None],
         on_gone: Callable[[], None],
+        on_duplicate: Callable[[str], None],
+        on_connected: Callable[[], None],
     ) -> None:
         self.member_id = member_id
         self.urls = urls
@@ -80,11 +85,14 @@ class Outgoing:
         """Messages and questions that could not be sent."""
         self.losses = 0
         """Connections lost."""
+        self.incumbent = Incumbent()
         self._dial = dial
         self._clock = clock
         self._rng = rng
         self._on_removed = on_removed
         self._on_gone = on_gone
+        self._on_duplicate = on_duplicate
+        self._on_connected = on_connected
         self._connection: Connection | None = None
         self._lost: asyncio.Future[str] | None = None
         self._bytes_sent_before = 0
@@ -97,7 +105,7 @@ class Outgoing:
         self._noted = ""
         self._former: tuple[str, ...] = ()
         self._moving: asyncio.Task[None] | None = None
-        self._moved: tuple[str, IOStream] | None = None
+        self._moved: tuple[str, Upgraded] | None = None
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     @property
@@ -154,7 +162,7 @@ class Outgoing:
         if self._first_dial is not None and self._first_dial.when() is None:
             self._first_dial.reschedule(asyncio.get_running_loop().time() + limits.PEER_DIAL_HURRIED_SECONDS)
 
-    async def _connect(self, url: str) -> IOStream:
+    async def _connect(self, url: str) -> Upgraded:
         """Return a stream to a URL; raises as the dial does."""
         try:
             async with asyncio.timeout(None) as self._first_dial:
@@ -187,13 +195,13 @@ class Outgoing:
         while True:
             for url in urls:
                 try:
-                    stream = await self._dial(url)
+                    upgraded = await self._dial(url)
                 except (RefusedError, UnreachableError) as error:
                     self._note(f"does not answer at {url} yet: {error}", logging.WARNING)
                     continue
                 if self._moved is not None:
-                    self._moved[1].close()
-                self._moved = url, stream
+                    self._moved[1].stream.close()
+                self._moved = url, upgraded
                 self._moving = None
                 if self._connection is not None:
                     self._connection.close(f"the member moved to {url}")
@@ -207,7 +215,7 @@ class Outgoing:
         if self._moving is not None:
             self._moving.cancel()
         if self._moved is not None:
-            self._moved[1].close()
+            self._moved[1].stream.close()
         if self._connection is not None:
             self._connection.close("not needed any more")
 
@@ -220,14 +228,16 @@ class Outgoing:
             attempt += 1
             try:
                 if self._moved is not None:
-                    (url, stream), self._moved = self._moved, None
+                    (url, upgraded), self._moved = self._moved, None
                 else:
-                    stream = await self._connect(url)
-                lost = self._adopt(stream, url)
+                    upgraded = await self._connect(url)
+                lost = self._adopt(upgraded, url)
             except RefusedError as error:
                 self._note(f"refuses this member: {error}", logging.ERROR)
                 if error.status == GONE:
                     self._on_removed()
+                elif error.status == DUPLICATE:
+                    self._on_duplicate(str(error))
                 pause = limits.PEER_REFUSED_SECONDS
             except UnreachableError as error:
                 self._note(f"cannot be reached: {error}", logging.WARNING)
@@ -260,19 +270,21 @@ class Outgoing:
                 pass
             self._hurry.clear()
 
-    def _adopt(self, stream: IOStream, url: str) -> asyncio.Future[str]:
+    def _adopt(self, upgraded: Upgraded, url: str) -> asyncio.Future[str]:
         """Use the stream to a URL from now on; return the future of why it was lost.
 
         Raises:
             UnreachableError: it is closed already.
         """
         try:
-            sock = take_socket(stream)
+            sock = take_socket(upgraded.stream)
         except StreamClosedError as error:
             raise UnreachableError(f"{url}: the connection was closed") from error
         self._lost = asyncio.get_running_loop().create_future()
         self._unanswered_pings = 0
         self._connection = Connection(sock, self._take, self._down)
+        self.incumbent = Incumbent(upgraded.process_id)
+        self._on_connected()
         return self._lost
 
     def _down(self, reason: str) -> None:
@@ -280,6 +292,7 @@ class Outgoing:
         if connection is None:
             return
         self._connection = None
+        self.incumbent = Incumbent()
         self._bytes_sent_before += connection.bytes_sent
         self.losses += 1
         if self._lost is not None and not self._lost.done():
@@ -304,6 +317,8 @@ class Outgoing:
                 done(result)
             elif kind == codec.PONG and len(payload) == _PING.size:
                 self._unanswered_pings = 0
-                self.round_trips.observe(max(0.0, self._clock.monotonic() - _PING.unpack(payload)[0]))
+                (sent_at,) = _PING.unpack(payload)
+                self.incumbent.answered(sent_at)
+                self.round_trips.observe(max(0.0, self._clock.monotonic() - sent_at))
             else:
                 raise PeerProtocolError(f"a frame of kind {kind} where answers belong")

@@ -29,7 +29,15 @@ from tornado.iostream import IOStream
 
 from kvserver import limits
 from kvserver.peer.codec import PROTOCOL
-from kvserver.peer.identity import CLUSTER_HEADER, MESSAGES_PATH, SNAPSHOTS_PATH, Caller, Identity, RefusedError
+from kvserver.peer.identity import (
+    CLUSTER_HEADER,
+    MESSAGES_PATH,
+    PROCESS_HEADER,
+    SNAPSHOTS_PATH,
+    Caller,
+    Identity,
+    RefusedError,
+)
 from kvserver.security.credentials import Credentials
 from kvserver.version import version_page
 from kvserver.web.listener import Handover, Listener
@@ -39,7 +47,7 @@ log = logging.getLogger(__name__)
 _JSON = {"Content-Type": "application/json"}
 _TEXT = {"Content-Type": "text/plain; charset=utf-8"}
 
-_UPGRADED = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n".encode()
+_UPGRADED = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {PROTOCOL}\r\n"
 
 
 class Pages(NamedTuple):
@@ -61,6 +69,8 @@ class Hosts(NamedTuple):
 
     identity: Identity
     is_removed: Callable[[int], bool]
+    admit: Callable[[Caller], None]
+    """Raises ``RefusedError`` for a caller that is not to be taken."""
     messages: Callable[[Caller, IOStream], None]
     snapshot: Callable[[Caller, IOStream], None]
     pages: Pages
@@ -222,6 +232,7 @@ class _Request(HTTPMessageDelegate):
         hosts = self._visitors.hosts
         try:
             caller = hosts.identity.check(self._headers, hosts.is_removed, hosts.pages.cluster_version())
+            hosts.admit(caller)
         except RefusedError as error:
             self._visitors.note(f"refused the member at {self._connection.context}: {error}")
             self._answer(error.status, _TEXT | self._cluster(), f"{error}\n".encode())
@@ -229,7 +240,7 @@ class _Request(HTTPMessageDelegate):
         stream = self._connection.detach()
         try:
             # Straight to the socket, whose buffer is empty: nothing may be read before the stream has its new owner.
-            stream.socket.send(_UPGRADED)
+            stream.socket.send(f"{_UPGRADED}{PROCESS_HEADER}: {hosts.identity.process_id}\r\n\r\n".encode())
         except OSError as error:
             log.info("the connection of member %x failed at once: %s", caller.member_id, error)
             stream.close()

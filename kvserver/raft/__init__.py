@@ -6,7 +6,7 @@ comes out depends on what goes in alone, so a run can be repeated exactly.
 
 from __future__ import annotations
 
-from kvserver.raft._invariant import InvariantError
+from kvserver.raft._invariant import InvariantError, RolledBackError
 from kvserver.raft.confchange import ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType
 from kvserver.raft.config import Config, Logger, Rng
 from kvserver.raft.errors import (
@@ -19,6 +19,7 @@ from kvserver.raft.errors import (
     UncommittedLimitError,
 )
 from kvserver.raft.messages import (
+    Acknowledged,
     ConfState,
     Entry,
     EntryType,
@@ -36,6 +37,7 @@ from kvserver.raft.rawnode import RawNode, Status
 from kvserver.raft.tracker import ProgressState, ProgressStatus
 
 __all__ = [
+    "Acknowledged",
     "ConfChange",
     "ConfChangeError",
     "ConfChangePendingError",
@@ -62,6 +64,7 @@ __all__ = [
     "Ready",
     "Rng",
     "Role",
+    "RolledBackError",
     "Snapshot",
     "SoftState",
     "Status",

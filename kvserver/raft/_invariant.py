@@ -11,6 +11,10 @@ class InvariantError(Exception):
     """Something that must always hold does not; the member must stop."""
 
 
+class RolledBackError(InvariantError):
+    """This member has lost something that it acknowledged to another one; it must never vote with this log again."""
+
+
 def check(condition: object, message: str) -> None:
     """Raise :class:`InvariantError` with ``message`` unless ``condition`` is true.
 

@@ -18,6 +18,7 @@ What must hold at every moment:
 - A leader counts itself only up to ``log.stable``, and a candidate counts its own vote only when it is durable.
 - Only entries of the current term are committed by counting (paper 5.4.2).
 - A configuration takes effect when its entry is applied, not before, and one change is under way at a time.
+- A member that turns out to lack what it acknowledged (a restored disk) raises ``RolledBackError`` and has to stop.
 
 Appends are not sent from ``step`` or ``propose``: they only note that there is something to send, and one call of
 :meth:`Raft._flush_appends` per ``Ready`` sends to each member whatever its window takes. So proposals and
@@ -32,7 +33,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import repeat
 
-from kvserver.raft._invariant import InvariantError, check
+from kvserver.raft._invariant import InvariantError, RolledBackError, check
 from kvserver.raft.confchange import ConfChange, apply_change, check_conf_state
 from kvserver.raft.config import Config
 from kvserver.raft.errors import (
@@ -45,6 +46,7 @@ from kvserver.raft.errors import (
 )
 from kvserver.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
 from kvserver.raft.messages import (
+    Acknowledged,
     ConfState,
     Entry,
     EntryType,
@@ -85,6 +87,10 @@ class Raft:
         self._progress: dict[int, FollowerProgress] = {}
         self._peers: list[int] = []
         self._votes: dict[int, bool] = {}
+        self._witnessed: dict[int, Acknowledged] = {}
+        """Not durable on purpose: a cluster whose disks are all restored together has to start."""
+        self._committed_elsewhere = (0, 0)
+        """Term and index of an entry that another member reported as committed."""
         self._reads = ReadRounds()
         self._election_elapsed = 0
         self._heartbeat_elapsed = 0
@@ -161,6 +167,37 @@ class Raft:
     def can_read_index(self) -> bool:
         """Return whether :meth:`read_index` would start anything: a leader is known."""
         return self.leader_id != 0
+
+    # -- rolled-back disks ----------------------------------------------------------------------------------------
+
+    def acknowledged_by(self, member: int) -> Acknowledged:
+        """Return what another member has made durable, as far as this one has witnessed since it started."""
+        log = self.log
+        known = self._witnessed.get(member, Acknowledged())._replace(committed=(log.term(log.commit), log.commit))
+        progress = self._progress.get(member)
+        if progress is None or not progress.match:
+            return known
+        return known.merged(Acknowledged(self.term, False, min(progress.match, log.commit)))
+
+    def check_acknowledged(self, witness: int, known: Acknowledged) -> None:
+        """Compare this member's state with the :meth:`acknowledged_by` of another member.
+
+        From now on it votes only for candidates that have the witness's committed entries. With intact disks no other
+        can win anyway; a rolled-back member that nobody exposes could help one to win.
+
+        Raises:
+            RolledBackError: it has lost an entry, a term or a vote.
+        """
+        self._committed_elsewhere = max(self._committed_elsewhere, known.committed)
+        if self.log.last < known.log_index:
+            raise RolledBackError(
+                f"it acknowledged entry {known.log_index} to member {witness:x}, and its log ends at {self.log.last}"
+            )
+        if (self.term, self.vote != 0) < (known.term, known.has_voted):
+            raise RolledBackError(f"it has forgotten its part in term {known.term}, which member {witness:x} witnessed")
+
+    def _witness(self, member: int, known: Acknowledged) -> None:
+        self._witnessed[member] = known.merged(self._witnessed.get(member, known))
 
     # -- proposals ------------------------------------------------------------------------------------------------
 
@@ -348,6 +385,8 @@ class Raft:
 
     def _reset(self, term: int) -> None:
         """Forget what belonged to the role, and to the term if it changes."""
+        for member in self._peers:
+            self._witnessed[member] = self.acknowledged_by(member)
         if term != self.term:
             check(term > self.term, "the term goes back")
             self.term = term
@@ -533,11 +572,14 @@ class Raft:
         candidate = message.from_id
         pre_vote = message.type is MessageType.PRE_VOTE
         answer = MessageType.PRE_VOTE_RESPONSE if pre_vote else MessageType.VOTE_RESPONSE
+        if not pre_vote:
+            self._witness(candidate, Acknowledged(message.term, has_voted=True))
         can_vote = (
             self.vote == candidate or (not self.vote and not self.leader_id) or (pre_vote and message.term > self.term)
         )
+        has_committed = (message.log_term, message.index) >= self._committed_elsewhere
         # A learner grants votes as well: it may have been promoted, and not have applied its promotion yet.
-        if can_vote and self.log.is_up_to_date(message.index, message.log_term):
+        if can_vote and has_committed and self.log.is_up_to_date(message.index, message.log_term):
             self._promise(answer, candidate, term=message.term)
             if not pre_vote:
                 self._election_elapsed = 0
@@ -557,6 +599,8 @@ class Raft:
         self._promise(answer, candidate, reject=True, index=commit, log_term=self.log.term(commit))
 
     def _on_vote_response(self, message: Message) -> None:
+        if message.type is MessageType.VOTE_RESPONSE and not message.reject:
+            self._witness(message.from_id, Acknowledged(message.term, has_voted=True))
         expected = MessageType.PRE_VOTE_RESPONSE if self.role is Role.PRE_CANDIDATE else MessageType.VOTE_RESPONSE
         if self.role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or message.type is not expected:
             return
@@ -632,8 +676,13 @@ class Raft:
         )
 
     def _on_heartbeat(self, message: Message) -> None:
-        self._follow(message.from_id)
-        self.log.commit_to(message.commit)
+        leader, log, commit = message.from_id, self.log, message.commit
+        # A restored log may also be long enough, and end in entries that were overwritten later. (0.3.0 sends no term.)
+        if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
+            raise RolledBackError(f"its log lacks entry {commit}, which it acknowledged to member {leader:x}")
+        self._follow(leader)
+        self._witness(leader, Acknowledged(message.term, True, message.index))
+        log.commit_to(commit)
         self._messages.append(
             Message(MessageType.HEARTBEAT_RESPONSE, message.from_id, self.id, self.term, context=message.context)
         )
@@ -811,12 +860,17 @@ class Raft:
 
     def _broadcast_heartbeat(self) -> None:
         context = self._reads.context
-        commit = self.log.commit
+        log = self.log
+        durable = min(log.commit, log.stable)
         for member in self._peers:
             progress = self._progress[member]
-            known = min(progress.match, commit)
+            known = min(progress.match, log.commit)
+            if known < log.offset:
+                known = 0  # without the entry's term the member could not verify that it has the same one
             self._messages.append(
-                Message(MessageType.HEARTBEAT, member, self.id, self.term, commit=known, context=context)
+                Message(
+                    MessageType.HEARTBEAT, member, self.id, self.term, durable, log.term(known), known, context=context
+                )
             )
             progress.sent_commit = max(progress.sent_commit, known)
 

@@ -63,6 +63,30 @@ class HardState(NamedTuple):
     commit: int = 0
 
 
+class Acknowledged(NamedTuple):
+    """A lower bound of what is on one member's disk, as another member has witnessed it.
+
+    It stays true forever, so it can arrive late or twice: a member that is below it has been rolled back.
+
+    Attributes:
+        term: a term that the member had made durable.
+        has_voted: whether it had also voted in that term.
+        log_index: a committed entry that it had made durable. Uncommitted ones may be overwritten, and do not count.
+        committed: term and index of the last entry that the witness knows to be committed. The member need not have
+            it, but every future leader must.
+    """
+
+    term: int = 0
+    has_voted: bool = False
+    log_index: int = 0
+    committed: tuple[int, int] = (0, 0)
+
+    def merged(self, other: Acknowledged) -> Acknowledged:
+        """Return the bound that follows from both."""
+        term, has_voted = max(self[:2], other[:2])
+        return Acknowledged(term, has_voted, max(self.log_index, other.log_index), max(self.committed, other.committed))
+
+
 class Role(IntEnum):
     """What a member is at the moment."""
 
@@ -130,7 +154,8 @@ class MessageType(IntEnum):
     ======================= =======================================================================================
     APPEND                  entries after (index, log_term), commit
     APPEND_RESPONSE         index = last matching index; or reject, index = the refused one, reject_hint and log_term
-    HEARTBEAT               commit (never beyond what the follower is known to have), context = read round
+    HEARTBEAT               commit (never beyond what the follower is known to have) and log_term = its entry's term,
+                            index = the last committed entry on the leader's disk, context = read round
     HEARTBEAT_RESPONSE      context as received
     VOTE, PRE_VOTE          index and log_term of the last entry, force = leadership is being handed over
     (PRE_)VOTE_RESPONSE     reject; then also index = commit index and log_term = its entry's term

@@ -58,6 +58,7 @@ log = logging.getLogger(__name__)
 
 SEGMENT_SUFFIX = ".wal"
 NEXT_NAME = "next.tmp"
+FENCED_NAME = "fenced"
 _SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
 
 COMPRESSION_LEVEL = 1
@@ -129,6 +130,22 @@ class Wal:
         self._segment_size = 0
         self._zeroed_end = 0
         self._closed = False
+
+    # -- fencing --------------------------------------------------------------------------------------------------
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the log is marked as one that must not be used again: by an empty file, which moves with it."""
+        return FENCED_NAME in self._fs.listdir(self.directory)
+
+    def set_fenced(self, is_fenced: bool) -> None:
+        """Set or clear that mark, durably; also while another thread writes. Raises ``OSError``."""
+        path = join(self.directory, FENCED_NAME)
+        if is_fenced and not self.is_fenced:
+            self._fs.open(path, create=True).close()
+        elif self.is_fenced and not is_fenced:
+            self._fs.unlink(path)
+        self._fs.fsync_dir(self.directory)
 
     # -- making and opening ---------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from kvserver.cluster.home import MachineRecord
+from tests.cluster.disk_trials import DISK_TRIALS
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.namespaces import HOSTS, UNSHARE, become_router, cut, wired
 from tests.support.waiting import until
@@ -226,6 +227,7 @@ TRIALS: dict[str, Callable[[Machines], str]] = {
     "two lost": two_lost,
     "resize": resize,
     "new network": new_network,
+    **DISK_TRIALS,
     **{f"founding, one cut off ({way})": partial(cut_founding, way) for way in ("both", "in", "out")},
     "founding, the proposer cut off after its promise": partial(cut_after_promise, True),
     "founding, another cut off after that promise": partial(cut_after_promise, False),

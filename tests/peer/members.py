@@ -11,7 +11,7 @@ from kvserver.node.core.transport import Done
 from kvserver.peer.identity import Identity
 from kvserver.peer.network import Network
 from kvserver.peer.port import Pages
-from kvserver.raft import Entry, Message, MessageType, Snapshot
+from kvserver.raft import Acknowledged, Entry, Message, MessageType, Snapshot
 from kvserver.runtime import SystemClock
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
@@ -71,6 +71,9 @@ class Member:
         self.removed: set[int] = set()
         self.was_removed = 0
         self.takes_snapshots = True
+        self.witnessed: dict[int, Acknowledged] = {}
+        self.checked: dict[int, Acknowledged] = {}
+        self.fenced: list[str] = []
 
     def start(self, *others: Member) -> None:
         """Begin, knowing others."""
@@ -104,6 +107,15 @@ class Member:
         self.questions.append((member_id, kind, payload, done))
         if kind == 1:
             done(payload.upper())
+
+    def acknowledged_by(self, member_id: int) -> Acknowledged:
+        return self.witnessed.get(member_id, Acknowledged())
+
+    def check_acknowledged(self, member_id: int, known: Acknowledged) -> None:
+        self.checked[member_id] = known
+
+    def fence(self, reason: str) -> None:
+        self.fenced.append(reason)
 
     def gone(self, member_id: int) -> None:
         self.ended.append(member_id)

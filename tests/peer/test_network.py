@@ -223,7 +223,7 @@ async def test_a_member_that_is_not_known_yet_is_answered_where_it_says() -> Non
 
 async def test_garbage_cuts_off_who_sends_it_and_nobody_else() -> None:
     async with cluster() as (one, two):
-        stream = await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 3, ()).headers(1), one.credentials)
+        stream, _ = await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 3, ()).headers(1), one.credentials)
         sock = take_socket(stream)
         loop = asyncio.get_running_loop()
         await loop.sock_sendall(sock, b"\xff" * 1000)
@@ -375,11 +375,12 @@ async def test_no_mishap_of_one_dial_ends_the_dialling(mishap: str, monkeypatch,
 
     async def once(*arguments):
         monkeypatch.setattr(module, name, original)
-        stream = await original(*arguments)
+        result = await original(*arguments)
+        stream = result if module is TCPClient else result.stream
         stream.close()  # as Tornado does when the other side closes before the caller is woken
         if mishap == "a defect":
             raise KeyError(mishap)
-        return stream
+        return result
 
     monkeypatch.setattr(module, name, once)
     async with cluster() as (one, two):

@@ -67,7 +67,7 @@ async def test_a_snapshot_to_nobody_fails() -> None:
 @pytest.mark.parametrize("ending", ["closed", "too few chunks"])
 async def test_a_snapshot_that_breaks_off_is_forgotten(ending: str) -> None:
     async with cluster() as (one, two):
-        stream = await upgrade(two.url, SNAPSHOTS_PATH, one.identity.headers(2), one.credentials)
+        stream, _ = await upgrade(two.url, SNAPSHOTS_PATH, one.identity.headers(2), one.credentials)
         await stream.write(codec.MessageEncoder().encode(snapshot_message(one, two)))
         await stream.write(codec.encode_frame(codec.CHUNK, b"one"))
         await eventually(lambda: two.takers and two.takers[0].chunks)

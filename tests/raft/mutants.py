@@ -134,7 +134,7 @@ class CommitsBeyondMatch(RawNode):
         ]
 
     def _on_heartbeat(self, message: Message) -> None:
-        super()._on_heartbeat(replace(message, commit=min(message.commit, self.log.last)))
+        super()._on_heartbeat(replace(message, commit=min(message.commit, self.log.last), log_term=0))
 
 
 @mutant("accepts appends of an earlier term")

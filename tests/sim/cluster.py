@@ -25,6 +25,7 @@ from tests.faults.checker import Call, Event, HistoryError, Put, Request, check
 from tests.faults.translation import key_value
 from tests.raft.invariants import Invariants
 from tests.sim.clients import ALL, Client, History, Lines
+from tests.sim.copies import Copies
 from tests.sim.filling import STORE_SHARE, Filler, draw_budget
 from tests.sim.governing import Citizen, Governor, Registry, check_rights
 from tests.sim.host import Host, SimDriver
@@ -102,6 +103,7 @@ class Cluster:
         names = self.history.citizens = [f"u{n}" for n in range(options.citizens)]
         self.citizens = [Citizen(name, self.history) for name in names]
         self.governors = [Governor(self.history, names)] if names else []
+        self.copies = Copies(self)
         self.storm = Storm(self)
 
     # -- members --------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from kvserver.config import Config
-from kvserver.errors import StartupError
+from kvserver.errors import MemberFencedError, StartupError
 from kvserver.node.core.persistence import LogWrite
 from kvserver.node.core.transport import Transport
 from kvserver.node.service import NodeService
@@ -208,7 +208,10 @@ class Process:
 
     def _after_turn(self) -> None:
         if self.alive and self.driver.failure is not None:
-            if self.driver.fault is not None and not isinstance(self.driver.fault, StorageFailedError):
+            if isinstance(self.driver.failure, MemberFencedError):
+                if not self.host.is_copy:
+                    self._world.violation = InvariantBrokenError(f"{self.host.name} is fenced: {self.driver.failure}")
+            elif self.driver.fault is not None and not isinstance(self.driver.fault, StorageFailedError):
                 self._world.violation = self.driver.fault  # no fault of the disk's
             if not self.driver._begun:  # else it has applied ahead of the disk, and told nobody
                 self.host.observer.stepped(self.host)  # a leader may have found entries committed, and told others
@@ -248,6 +251,9 @@ class Host:
         make_driver: the driver, which a test may replace by one with a bug.
         view: the running cluster that the member joins, if it does not found one.
     """
+
+    is_copy = False
+    """Whether its disk was rolled back or cloned."""
 
     def __init__(
         self,

@@ -29,8 +29,10 @@ from kvserver.node.core.read_index import LinearizableReads
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start import assembly
 from kvserver.node.users import Users
+from kvserver.peer.incumbent import Incumbent, Verdict
 from kvserver.proto.rpc_pb2 import PutRequest
-from kvserver.raft import InvariantError
+from kvserver.raft import Acknowledged, InvariantError, Message, RawNode
+from kvserver.storage import Wal
 from tests.faults.checker import HistoryError
 from tests.raft.invariants import InvariantBrokenError
 from tests.raft.mutants import MUTANTS as RAFT_MUTANTS
@@ -63,6 +65,10 @@ SAVING = replace(CRASHES, snapshot_count=20)
 GUARDED = replace(CALM, citizens=6, clients=1, watchers=0, holders=0, network=NetworkOptions(delay_max=0.3))
 """Members that learn late what was decided."""
 LAGGING = replace(CALM, partitions=20, power_losses=15, snapshot_count=20, catchup_entries=0)
+COPIED = replace(CALM, rollbacks=30, clones=10, transfers=20, kills=10, watchers=0, holders=0)
+CLONED = replace(COPIED, rollbacks=0, clones=60, kills=0)
+ELECTIONS = replace(COPIED, rollbacks=60, transfers=120, clients=0, network=NetworkOptions(delay_max=0.3, loss=0.2))
+OVERWRITTEN = replace(COPIED, rollbacks=120, clones=0, kills=0, transfers=0, partitions=30, think_seconds=1.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +221,28 @@ def _refused_at_once(admit: Any) -> Any:
     return change
 
 
+def _ignoring(**blank: int) -> Callable[[Any], Any]:
+    return lambda check: lambda self, witness, known: check(self, witness, known._replace(**blank))
+
+
+def _with_own_commit(acknowledged_by: Any) -> Any:
+    def change(self: RawNode, member: int) -> Acknowledged:
+        return acknowledged_by(self, member).merged(Acknowledged(log_index=self.commit_index))
+
+    return change
+
+
+def _as_far_as_it_goes(on_heartbeat: Any) -> Any:
+    def change(self: RawNode, message: Message) -> None:
+        on_heartbeat(self, replace(message, commit=min(message.commit, self.last_index()), log_term=0))
+
+    return change
+
+
+def _of_any_other_process(verdict: Verdict) -> Callable[[Any], Any]:
+    return lambda judge: lambda *args: verdict if judge(*args) is not Verdict.ADMIT else Verdict.ADMIT
+
+
 class _InstallsSilently(SimDriver):
     """Takes a snapshot of another member without a word about it in the log."""
 
@@ -268,5 +296,18 @@ MUTANTS = [
         first=86,
     ),
     Mutant("refuses by rights of the past", _replaced(Users, "admit", _refused_at_once), GUARDED),
+    Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
+    Mutant("overlooks that it lost entries", _replaced(RawNode, "check_acknowledged", _ignoring(log_index=0)), COPIED),
+    Mutant(
+        "overlooks that it lost a vote",
+        _replaced(RawNode, "check_acknowledged", _ignoring(term=0, has_voted=False)),
+        ELECTIONS,
+    ),
+    Mutant("takes a lagging member for rolled back", _replaced(RawNode, "acknowledged_by", _with_own_commit), COPIED),
+    Mutant("commits all of a restored log", _replaced(RawNode, "_on_heartbeat", _as_far_as_it_goes), OVERWRITTEN),
+    Mutant("admits a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.ADMIT)), CLONED),
+    Mutant(
+        "takes a restart for a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.DUPLICATE)), COPIED
+    ),
     Mutant("releases log that is still needed", contextlib.nullcontext, SAVING, make_driver=_ReleasesTooMuch),
 ]

@@ -38,6 +38,9 @@ class Network:
         self.cut: set[tuple[int, int]] = set()
         """Pairs (from, to) between which nothing passes."""
         self.granted = granted
+        self.on_arrived: Callable[[int, list[Message]], None] = lambda target, messages: None
+        """Gets all that arrives for a member id, whether that member runs or not."""
+        self.on_delivered: Callable[[Process, list[Message]], None] = lambda process, messages: None
         self._encoder = codec.MessageEncoder()
         self._old: deque[list[Message]] = deque(maxlen=REMEMBERED)
 
@@ -72,14 +75,19 @@ class Network:
                 world.after(self.delay(), partial(self._arrive, old[0].from_id, old[0].to_id, old))
 
     def _arrive(self, source: int, target: int, messages: list[Message]) -> None:
+        self.on_arrived(target, messages)
         process = self.process(source, target)
         if process is not None:
-            process.run(partial(process.driver.step, messages))
+            process.run(partial(self._deliver, process, messages))
             return
         self.world.note("undelivered", source % 1000, target % 1000)
         sender = self.process(target, source)
         if sender is not None:
             sender.run(partial(sender.driver.unreachable, target))
+
+    def _deliver(self, process: Process, messages: list[Message]) -> None:
+        process.driver.step(messages)
+        self.on_delivered(process, messages)
 
 
 class Port:

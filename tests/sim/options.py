@@ -51,6 +51,8 @@ class Options:
     full_disks: float = 0.0
     flips: float = 0.0
     """Of one bit on the disk of a member that is down."""
+    rollbacks: float = 0.0
+    clones: float = 0.0
     clock_rates: float = 0.0
     clock_jumps: float = 0.0
     compactions: float = 4.0
@@ -110,4 +112,6 @@ class Options:
             citizens=rng.choice((0, 0, 2)),
             small_slices=rng.random() < 0.25,
             small_budgets=rng.random() < 0.3,
+            rollbacks=often(0, 4),
+            clones=often(0, 2),
         )

@@ -37,6 +37,8 @@ class Storm:
             (options.disk_errors, self.disk_error),
             (options.full_disks, self.full_disk),
             (options.flips, self.flip),
+            (options.rollbacks, self.roll_back),
+            (options.clones, cluster.copies.clone),
             (options.clock_rates, self.clock_rate),
             (options.clock_jumps, self.clock_jump),
             (options.compactions, cluster.operator.compact),
@@ -194,6 +196,10 @@ class Storm:
             host.fs.flip(*flipped)
             self._flipped[host.name] = flipped
             self._world.note("flip", host.name, *flipped)
+
+    def roll_back(self) -> None:
+        """Start a machine from an earlier image of its disk; the disk itself is put back later."""
+        self._cluster.copies.roll_back(lambda host: None if self._over else self._down(host, None))
 
     # -- clocks ---------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from kvserver.errors import Code, KvError
-from kvserver.raft import Message
+from kvserver.raft import Acknowledged, Message
 
 
 class NotAskedError(KvError):
@@ -130,6 +130,18 @@ class Receiver(Protocol):
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
         """Answer a call of another member."""
+        ...
+
+    def acknowledged_by(self, member_id: int) -> Acknowledged:
+        """Return what another member is known to have made durable; sent to it when a connection opens."""
+        ...
+
+    def check_acknowledged(self, member_id: int, known: Acknowledged) -> None:
+        """Take what another member knows of this one, before any message of its connection."""
+        ...
+
+    def fence(self, reason: str) -> None:
+        """End permanently: another process runs under this member's id."""
         ...
 
     def gone(self, member_id: int) -> None:

@@ -32,13 +32,13 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from kvserver import limits
-from kvserver.errors import KvError, MemberRemovedError, StartupError
+from kvserver.errors import KvError, MemberFencedError, MemberRemovedError, StartupError
 from kvserver.metrics import APPLY_SECONDS, TRANSFER_SECONDS, Histogram
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.persistence import LogWrite, SnapshotOrder
 from kvserver.node.core.transport import Done
 from kvserver.node.shell.delays import NOTABLE_SECONDS, Delays, note_slice
-from kvserver.raft import Message, Snapshot
+from kvserver.raft import Acknowledged, Message, RolledBackError, Snapshot
 from kvserver.runtime import Clock
 from kvserver.storage import Position, SnapshotInfo, Snapshotter, StorageFailedError, Wal
 from kvserver.storage.snapshot import SnapshotWriter
@@ -354,6 +354,25 @@ class Driver:
         """Note that a member's process has ended."""
         self._take(partial(self.engine.gone, member_id))
 
+    def acknowledged_by(self, member_id: int) -> Acknowledged:
+        """Return what another member is known to have made durable."""
+        return self.engine.raft.acknowledged_by(member_id)
+
+    def check_acknowledged(self, member_id: int, known: Acknowledged) -> None:
+        """End if this member lacks what another one has witnessed."""
+        self._take(partial(self.engine.raft.check_acknowledged, member_id, known))
+
+    def fence(self, reason: str) -> None:
+        """End, and keep this log from ever being started again: it was rolled back or cloned."""
+        if self.is_stopping:
+            return
+        log.error("this member is fenced: %s", reason)
+        try:
+            self._wal.set_fenced(True)
+        except OSError as error:
+            reason += f"; that could not be recorded ({error}), so do not start it again"
+        self._end(MemberFencedError(reason))
+
     def receive_snapshot(self, message: Message) -> ReceivedSnapshot | None:
         """Begin to take a snapshot, one at a time."""
         busy = self._receiving is not None and self._receiving.is_open
@@ -520,6 +539,9 @@ class Driver:
         not applied, and this member would differ from its log.
         """
         if self.failure is not None:
+            return
+        if isinstance(error, RolledBackError):
+            self.fence(f"the data directory was rolled back or is an old copy: {error}")
             return
         if isinstance(error, StorageFailedError):
             what = "the disk failed"

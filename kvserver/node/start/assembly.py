@@ -10,7 +10,7 @@ from math import ceil
 
 from kvserver import limits, memory_limit
 from kvserver.config import Config
-from kvserver.errors import KvError
+from kvserver.errors import KvError, MemberFencedError
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.membership import Member, Membership
@@ -91,6 +91,9 @@ def _build_engine(
     rng: Rng,
 ) -> Engine:
     identity = data_dir.identity
+    is_fenced = data_dir.wal.is_fenced
+    if is_fenced and not config.force_new_cluster:
+        raise MemberFencedError(f"an earlier start found that {config.data_path} was rolled back or cloned")
     heartbeat_ms = config.heartbeat_interval
     election_ticks = max(1, config.election_timeout // heartbeat_ms)
     ticks_per_second = 1000 / heartbeat_ms
@@ -115,6 +118,8 @@ def _build_engine(
     data_dir.accept()
     if config.force_new_cluster:
         initial = force_new_cluster(data_dir, initial)
+        if is_fenced:
+            data_dir.wal.set_fenced(False)  # the members that it made promises to are removed now
     raft = RawNode(
         RaftConfig(
             id=identity.member_id,

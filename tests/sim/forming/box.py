@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kvserver.cluster.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Promise, Standing
@@ -10,7 +10,17 @@ from kvserver.cluster.policy import Decision, HandoverDecision, HealingPolicy, M
 from kvserver.errors import Code, KvError, MemberNotFoundError
 from kvserver.node.core import formats
 from kvserver.node.core.membership import Membership
-from kvserver.raft import ConfChange, Config, Entry, HardState, InitialState, ProposalDroppedError, RawNode, Snapshot
+from kvserver.raft import (
+    ConfChange,
+    Config,
+    Entry,
+    HardState,
+    InitialState,
+    ProposalDroppedError,
+    RawNode,
+    RolledBackError,
+    Snapshot,
+)
 
 if TYPE_CHECKING:
     from tests.sim.forming.story import Story
@@ -69,6 +79,16 @@ class Box:
         self.id = self.volume.machine.id
         self.story.owners[self.id] = self
 
+    def image(self) -> Volume:
+        """Return a copy of its disk."""
+        return replace(self.volume, entries=list(self.volume.entries))
+
+    def restore(self, image: Volume) -> None:
+        """End the process, and give the machine the image of its own disk or of another's."""
+        self.crash()
+        self.volume = replace(image, machine=Applicant(image.machine.id, self.name, (self.url,)))
+        self.id = image.machine.id
+
     def crash(self) -> None:
         """End the process."""
         self.raft = self.formation = None
@@ -91,6 +111,7 @@ class Box:
             self.turn()
         elif self.volume.cluster_id:
             self._start_raft()
+            self.meet(self.story.witnesses(self))
         else:
             self._go_round()
 
@@ -98,6 +119,8 @@ class Box:
 
     def _go_round(self) -> None:
         """Go on with a round, whose questions and answers may each take ticks."""
+        if self.formation is None and not Formation.may_keep_id(self.volume.machine, self.volume.promise):
+            self.wipe(was_member=self.volume.was_member)
         story, volume = self.story, self.volume
         if self.formation is None:
             self.formation = Formation(volume.machine, len(self.addresses), story.rng, promise=volume.promise)
@@ -153,6 +176,7 @@ class Box:
             self._enter(cluster_id, None)
 
     def _enter(self, cluster_id: int, charter: Charter | None) -> None:
+        self.story.judge.enters(self)
         self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, charter, self.story.now
         self.story.cluster_of[self.id] = cluster_id
         self._start_raft()
@@ -176,6 +200,17 @@ class Box:
                 [(one.member_id, one.message().SerializeToString()) for one in volume.promise.members()]
             )
         self.turn()
+
+    def meet(self, witnesses: list[Box]) -> None:
+        """Take what running members have witnessed of this one, as when their connections open."""
+        assert self.raft
+        try:
+            for witness in witnesses:
+                assert witness.raft
+                self.raft.check_acknowledged(witness.id, witness.raft.acknowledged_by(self.id))
+        except RolledBackError as error:
+            self.story.judge.fences(self, error)
+            self.wipe(was_member=True)
 
     def _load(self, snapshot: Snapshot) -> None:
         self.membership = Membership(settings={"token": "one"})

@@ -50,6 +50,7 @@ class Judge:
         self._promised: dict[tuple[int, int], set[str]] = {}
         """By machine and charter: the addresses that the machine had when it promised."""
         self._for_strangers: set[int] = set()
+        self.rolled_back: set[int] = set()
 
     def _holders(self, asker: Box) -> list[Box]:
         """Return the machines that had a cluster's data during all of somebody's round."""
@@ -84,6 +85,15 @@ class Judge:
             demand(founder.id != machine.id or not founder.volume.was_member, "a former member founded")
             demand(len(founders) == 1 or founder.url in story.routes, "a founder cannot be reached at its URL")
         self.records[charter.cluster_id] = ClusterRecord(charter)
+
+    def enters(self, box: Box) -> None:
+        """Judge a machine that becomes a member."""
+        demand(self._story.owners[box.id] is box, "a clone runs under the id of its original")
+
+    def fences(self, box: Box, error: Exception) -> None:
+        """Judge a member that finds itself rolled back."""
+        self._story.count("fenced", box.address, error)
+        demand(box.id in self.rolled_back, "an intact member was fenced")
 
     def decides(self, leader: Box, decision: MemberDecision) -> None:
         """Judge a change of members that a leader proposes."""

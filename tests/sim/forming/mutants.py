@@ -12,6 +12,7 @@ from unittest import mock
 from kvserver.cluster.contacts import Contacts
 from kvserver.cluster.formation import Formation
 from kvserver.cluster.policy import HealingPolicy
+from kvserver.raft.core import Raft
 from tests.sim.forming.judge import RuleBrokenError
 from tests.sim.forming.story import Story
 
@@ -50,7 +51,7 @@ BUGS = (
         Formation.decide,
         "if started:",
         "if started and self._promise:",
-        1,
+        3,
     ),
     Bug(
         "founds alone when the others are silent",
@@ -58,7 +59,7 @@ BUGS = (
         Formation.decide,
         'return Wait(f"no answer',
         'return Found(Charter(self._machine.id, (self._machine,))) or (f"',
-        15,
+        84,
     ),
     Bug(
         "takes a count for agreement on the list",
@@ -67,7 +68,7 @@ BUGS = (
         "if reason := self._disagreement(standings) or",
         "if not self._promise and (theirs := standings[0].promise) and self._machine in theirs.founders:\n"
         "        return Promise(theirs)\n    if reason :=",
-        220,
+        500,
     ),
     Bug(
         "starts when a majority has promised",
@@ -75,7 +76,7 @@ BUGS = (
         Formation._propose,
         "if one.promise != charter]",
         "if one.promise != charter][1:]",
-        10,
+        0,
     ),
     Bug(
         "forgets its promise in a restart",
@@ -83,7 +84,7 @@ BUGS = (
         Formation.__init__,
         "self._promise = promise",
         "self._promise = None",
-        632,
+        3466,
     ),
     Bug(
         "takes silence for 'not started'",
@@ -99,7 +100,7 @@ BUGS = (
         Formation._review,
         "None if present[proposer.id].promise == charter else Promise(None)",
         "None",
-        12,
+        110,
     ),
     Bug(
         "knows founders by address, not by id",
@@ -107,7 +108,7 @@ BUGS = (
         Formation._follow,
         "self._machine.id in _ids(charter.founders)",
         "self._machine.peer_urls in [founder.peer_urls for founder in charter.founders]",
-        1,
+        7,
     ),
     Bug(
         "does not dial advertised URLs", "cannot be reached", Formation.decide, " or self._unreachable(answers)", "", 4
@@ -118,7 +119,7 @@ BUGS = (
         Formation._unfit,
         "if hindrance:",
         "if hindrance is Hindrance.FORMER_MEMBER:",
-        8,
+        6,
     ),
     Bug(
         "founds after it was replaced",
@@ -126,7 +127,39 @@ BUGS = (
         Formation._unfit,
         "if hindrance:",
         "if hindrance is Hindrance.OLD_TOKEN:",
-        2,
+        280,
+    ),
+    Bug(
+        "keeps the id of an image",
+        "did not become whole",
+        Formation.may_keep_id,
+        "promise is not None and",
+        "promise is None or",
+        40,
+    ),
+    Bug(
+        "keeps the promise of an image",
+        "a clone runs",
+        Formation.may_keep_id,
+        " and machine in promise.founders",
+        "",
+        812,
+    ),
+    Bug(
+        "goes on with a rolled-back log",
+        "runs on",
+        Raft.check_acknowledged,
+        "if self.log.last < known.log_index:",
+        "if False:",
+        29,
+    ),
+    Bug(
+        "takes a lagging member for rolled back",
+        "an intact member",
+        Raft.acknowledged_by,
+        "min(progress.match, log.commit)",
+        "log.commit",
+        1,
     ),
     Bug(
         "promotes before it removes",
@@ -134,7 +167,7 @@ BUGS = (
         HealingPolicy._replace,
         "removal(voter.member_id)",
         "promotion(spare.member_id)",
-        1,
+        7,
     ),
     Bug(
         "does not wait for the change before",
@@ -150,7 +183,7 @@ BUGS = (
         HealingPolicy.admit,
         "if not self._may_decide:",
         "if not self._may_decide or self._silent(self._voters):",
-        1,
+        31,
     ),
     Bug(
         "removes silent voters like spares",
@@ -166,7 +199,7 @@ BUGS = (
         HealingPolicy._is_well,
         ">= self._times.well_seconds",
         "or self.contacts.is_present(member.member_id)",
-        1,
+        91,
     ),
     Bug(
         "admits the namesake of a living member",
@@ -174,7 +207,7 @@ BUGS = (
         HealingPolicy.admit,
         "self._check_is_gone(rival, applicant)",
         "pass",
-        1,
+        9,
     ),
     Bug(
         "does not wait for --replace-after",
@@ -182,16 +215,16 @@ BUGS = (
         HealingPolicy._replace,
         "self._is_overdue(voter)",
         "self._times.replace_after_seconds",
-        75,
+        9,
     ),
-    Bug("takes --replace-after=0 for at once", "switched off", HealingPolicy._is_overdue, "0 < ", "", 127),
+    Bug("takes --replace-after=0 for at once", "switched off", HealingPolicy._is_overdue, "0 < ", "", 29),
     Bug(
         "contact does not start the time anew",
         "too early",
         HealingPolicy._is_overdue,
         "self.contacts.silent_seconds(member.member_id)",
         "self._now",
-        75,
+        9,
     ),
     Bug(
         "loading a snapshot is no contact",
@@ -199,7 +232,7 @@ BUGS = (
         Contacts.observe,
         " or progress.state is ProgressState.SNAPSHOT",
         "",
-        249,
+        39,
     ),
     Bug(
         "replaces without a limit",
@@ -207,7 +240,7 @@ BUGS = (
         HealingPolicy._replace,
         " and self._may_replace_more()",
         "",
-        285,
+        3197,
     ),
     Bug(
         "promotes machines beyond the size",
@@ -217,14 +250,14 @@ BUGS = (
         "",
         3,
     ),
-    Bug("grows to an even number", "no spare to follow", HealingPolicy._promote, " and len(ready) >= 2", "", 151),
+    Bug("grows to an even number", "no spare to follow", HealingPolicy._promote, " and len(ready) >= 2", "", 39),
     Bug(
         "shrinks whoever is there",
         "majority was given away",
         HealingPolicy._shrink,
         "if not self._can_do_without(leaving):",
         "if not (leaving := next(one for one in ordered if one.member_id != self._raft.id)):",
-        77,
+        43,
     ),
     Bug(
         "shrinks without a roll call",
@@ -232,6 +265,6 @@ BUGS = (
         HealingPolicy.decide,
         "if not self._relies_on_others(decision):",
         "if True:",
-        1089,
+        1457,
     ),
 )

@@ -10,7 +10,7 @@ from random import Random
 from kvserver.cluster.policy import SHRINKING, HealingTimes, resizing, wanted_size
 from kvserver.raft import Message, MessageType, ProgressState
 from tests.sim.forming.box import Box
-from tests.sim.forming.judge import ClusterRecord, Judge, RuleBrokenError
+from tests.sim.forming.judge import ClusterRecord, Judge, RuleBrokenError, demand
 
 CALM_TICKS_MAX = 300
 _ANSWERS = (MessageType.HEARTBEAT_RESPONSE, MessageType.APPEND_RESPONSE)
@@ -54,11 +54,12 @@ class Story:
         """Play the story; raises ``RuleBrokenError``."""
         if self._strikes_founding:
             self._make_mistakes()
-            self._storm(self.rng.randint(6, 18), (self._wipe, self._crash, self._cut, self._relist, self._wipe_all))
+            faults = (self._wipe, self._crash, self._cut, self._relist, self._wipe_all, self._copy_disk)
+            self._storm(self.rng.randint(6, 18), faults)
         else:
             self._calm()
             faults = (self._wipe, self._wipe, self._crash, self._vanish, self._vanish, self._cut, self._pause)
-            faults += (self._resize, self._clone, self._lag)
+            faults += (self._resize, self._clone, self._lag, self._roll_back)
             if len(self.boxes) > len(self._listed) + 1 and self.chance(0.4):
                 faults = self.rng.choice(((self._vanish,), (self._vanish, self._resize), (self._lag,)))
             self._storm(self.rng.randint(8, 26), faults)
@@ -163,6 +164,13 @@ class Story:
                     self.count("came back after its removal", box.address)
                     box.wipe(was_member=True)
 
+    def witnesses(self, box: Box) -> list[Box]:
+        """Return the other members of a machine's cluster that run and can connect to it."""
+        others = [one for one in self.boxes if one is not box and one.raft and one.is_awake]
+        return [
+            one for one in others if one.volume.cluster_id == box.volume.cluster_id and (one, box) not in self._cuts
+        ]
+
     def _leaders(self) -> list[Box]:
         return [box for box in self.boxes if box.raft and box.raft.is_leader and box.is_awake]
 
@@ -260,6 +268,33 @@ class Story:
         """Start the last machine anew under the name of another."""
         self.boxes[-1].name = box.name
         self._wipe(self.boxes[-1])
+
+    def _copy_disk(self, box: Box) -> None:
+        """Start some machines from the image of one that waits for its cluster, perhaps with a promise."""
+        for other in self.boxes:
+            if other is not box and not box.volume.cluster_id and self.chance(0.6):
+                other.restore(box.image())
+
+    def _roll_back(self, box: Box) -> None:
+        """Restore a member's disk to what it is now, once a leader that can tell has seen it acknowledge more."""
+        image = box.image()
+        last = image.snapshot.index + len(image.entries)
+
+        def restore() -> None:
+            statuses = [one.raft.status() for one in self.witnesses(box) if one.raft]
+            acknowledged = [
+                min(one.progress[box.id].match, one.commit_index) for one in statuses if box.id in one.progress
+            ]
+            if box.raft and box.id == image.machine.id and max(acknowledged, default=0) > last:
+                self.count("rolled back", box.address)
+                self.judge.rolled_back.add(box.id)
+                box.restore(image)
+                box.tick()
+                demand(box.id != image.machine.id, "a rolled-back member runs on")
+
+        if box.raft:
+            self._write()
+            self.later(restore)
 
     def _lag(self, box: Box) -> None:
         """Let a machine miss entries that the leader then drops."""

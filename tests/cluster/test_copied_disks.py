@@ -1,0 +1,94 @@
+"""Data directories that were cloned or rolled back, with servers in this process. See also ``disk_trials``."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvserver.cluster.home import Home, MachineRecord
+from kvserver.config import Config
+from kvserver.errors import MemberFencedError
+from kvserver.server import Server
+from tests.cluster.machines import Machines
+from tests.support.processes import free_port
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
+
+
+@asynccontextmanager
+async def starting(*configs: Config) -> AsyncIterator[tuple[list[Server], asyncio.Future[list[None]]]]:
+    """Start servers concurrently; yield them, and the future of their starts."""
+    servers = [Server(config) for config in configs]
+    tasks = [asyncio.create_task(server.start()) for server in servers]
+    try:
+        yield servers, asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        for server in servers:
+            await server.stop()
+
+
+async def test_machines_from_the_image_of_a_waiting_one_get_their_own_ids_and_keys(tmp_path: Path) -> None:
+    image = Home(tmp_path / "image")
+    image.create()
+    image.save(MachineRecord())
+    image.signing_request("image", [])
+    with Machines(tmp_path, start=False) as machines:
+        for machine in machines:
+            shutil.copytree(image.data_path, machine.data_dir)
+        async with starting(*(machine.config() for machine in machines)) as (servers, started):
+            await started
+            assert len({image.record.id, *(server.service.member_id for server in servers)}) == 4
+            assert len({(machine.home / "member.key").read_text() for machine in machines}) == 3
+
+
+async def test_the_clone_of_a_lone_member_becomes_its_spare(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        original, clone = machines["m1"], machines.add("clone")
+        async with Server(original.config()):
+            pass
+        shutil.copytree(original.data_dir, clone.data_dir)
+        async with Server(original.config()) as first, Server(clone.config()) as second:
+            await eventually(lambda: second.service.member_id != first.service.member_id)
+            assert second.service.cluster_id == first.service.cluster_id
+            assert any(clone.data_dir.glob("replaced-*"))
+            assert not any(original.data_dir.glob("replaced-*"))
+
+
+async def test_without_join_a_rolled_back_member_ends_and_starts_again_only_by_force(tmp_path: Path) -> None:
+    urls = {name: f"http://127.0.0.1:{free_port()}" for name in ("witness", "victim")}
+    witness, victim = (
+        Config(
+            name=name,
+            data_dir=str(tmp_path / name),
+            listen_client_urls=("http://127.0.0.1:0",),
+            listen_peer_urls=(url,),
+            initial_advertise_peer_urls=(url,),
+            initial_cluster=",".join(map("=".join, urls.items())),
+        )
+        for name, url in urls.items()
+    )
+    async with starting(witness, victim) as (_, started):
+        await started
+    shutil.copytree(victim.data_path, tmp_path / "image")
+    async with starting(witness, victim) as ((_, server), started):
+        await started  # in a later term, which both had to take part in
+        await server.stop()
+        shutil.rmtree(victim.data_path)
+        (tmp_path / "image").rename(victim.data_path)
+        with pytest.raises(MemberFencedError, match=r"was rolled back or is an old copy.*add it as a new member"):
+            await Server(victim).start()
+    with pytest.raises(MemberFencedError, match="an earlier start found"):
+        await Server(victim).start()
+    for config in (replace(victim, force_new_cluster=True), victim):
+        async with Server(config) as server:
+            assert server.service.healthy(True, frozenset())[0]

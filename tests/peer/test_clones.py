@@ -1,0 +1,96 @@
+"""What the request that opens a connection exposes: a member that was rolled back, and two processes with one id."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver import limits
+from kvserver.peer.dial import UnreachableError, upgrade
+from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
+from kvserver.peer.incumbent import Incumbent, Verdict
+from kvserver.raft import Acknowledged
+from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_up, url_of
+from tests.support.processes import free_port
+from tests.support.waiting import eventually
+
+
+@pytest.fixture(autouse=True)
+def _quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PEER_PING_SECONDS", 0.05)
+    monkeypatch.setattr(limits, "PEER_PINGS_LOST_MAX", 10_000)
+
+
+def test_only_a_response_to_a_later_ping_makes_a_caller_a_duplicate() -> None:
+    incumbent = Incumbent("a")
+    assert incumbent.judge("b", 10) is Verdict.RETRY
+    incumbent.answered(sent_at=9)  # its last words
+    assert incumbent.judge("b", 1000) is Verdict.RETRY
+    incumbent.answered(sent_at=11)
+    assert [incumbent.judge(one, 1001) for one in "abc"] == [Verdict.ADMIT, Verdict.DUPLICATE, Verdict.RETRY]
+
+
+@pytest.mark.parametrize(("connected_to", "caller"), [("", "b"), ("a", "")])
+def test_a_release_without_process_ids_is_admitted(connected_to: str, caller: str) -> None:
+    assert Incumbent(connected_to).judge(caller, 0) is Verdict.ADMIT
+
+
+def test_a_member_that_reaches_itself_at_the_address_of_another_is_no_clone() -> None:
+    own = Identity(CLUSTER, 1, (), "a")
+    for caller, reason in ((own, "this is member 1, not 2"), (own._replace(process_id="b"), "two members run")):
+        with pytest.raises(RefusedError, match=reason):
+            own.check(caller.headers(2), lambda member_id: False, "")
+
+
+def test_the_request_of_an_older_release_has_witnessed_nothing() -> None:
+    headers = Identity(CLUSTER, 2, ()).headers(1)
+    del headers["X-Raft-Acknowledged"], headers["X-Server-Process"]
+    assert Identity(CLUSTER, 1, (), "a").check(headers, lambda member_id: False, "").acknowledged == Acknowledged()
+
+
+@pytest.mark.asyncio
+async def test_a_member_learns_what_was_witnessed_of_it_and_may_come_back_at_another_address() -> None:
+    async with cluster() as (one, two):
+        one.witnessed[2] = Acknowledged(7, True, 99, (6, 100))
+        await two.network.stop()
+        moved = Member(2)
+        moved.start(one)
+        try:
+            await eventually(lambda: moved.checked)
+            await connected(one, moved)
+            assert moved.checked == {1: Acknowledged(7, True, 99, (6, 100))}
+            assert not moved.fenced
+        finally:
+            await moved.network.stop()
+
+
+@pytest.mark.asyncio
+async def test_a_clone_is_fenced_and_never_displaces_the_original() -> None:
+    async with cluster() as (one, two):
+        with pytest.raises(UnreachableError, match="still connected to another process"):
+            await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 2, (), "other").headers(1), one.credentials)
+        clone = Member(2)
+        clone.start(one)
+        try:
+            await eventually(lambda: clone.fenced)
+        finally:
+            await clone.network.stop()
+        assert f"the one at {two.url} remains the member" in clone.fenced[0]
+        assert not two.fenced
+        assert two.network.samples()["etcd_network_disconnected_peers_total"] == {("2", "1"): 0}
+        two.network.send([append(two, one, 1, b"original")])
+        await eventually(lambda: one.messages)
+
+
+@pytest.mark.asyncio
+async def test_a_clone_that_was_admitted_first_is_fenced_when_the_original_is_reached() -> None:
+    one, original, clone = Member(1), Member(2), Member(2)
+    clone.identity = clone.identity._replace(peer_urls=(url_of(free_port()),))  # it is never reached
+    try:
+        one.start(original)
+        clone.start(one)
+        await eventually(lambda: is_up(clone, one))
+        original.start()
+        await eventually(lambda: clone.fenced)
+    finally:
+        for member in (one, original, clone):
+            await member.network.stop()
