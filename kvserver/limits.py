@@ -181,6 +181,9 @@ TLS_HANDSHAKE_SECONDS = 10.0
 """How long a TLS handshake may wait for the client: bad links have time for the round trips, and a silent client does
 not hold a descriptor."""
 
+TLS_REVOCATION_POLL_SECONDS = 0.5
+"""How often a revocation list is checked for changes, to close the open connections of revoked certificates."""
+
 TLS_HANDSHAKES_SLICE_SECONDS = 0.0003
 """Computing for TLS handshakes in one pass of the loop, or one step if that takes longer: a hundred clients that
 connect at once are served soon, and those that are connected wait little."""
@@ -417,6 +420,15 @@ PEER_STRANGERS_MAX = 8
 
 PEER_REFUSALS_NOTED = 1000
 """Refusals remembered so that each is logged once."""
+
+WALL_CLOCK_SECONDS_MIN, WALL_CLOCK_SECONDS_MAX = 1_735_689_600, 7_258_118_400
+"""The years 2025 and 2200. A clock outside them is not set, so bootstrapping and restoring wait for it."""
+
+RESTORE_BUMP_REVISIONS = 1_000_000_000
+"""What a restore adds to a revision that is ahead of the clock: more than was written since any useful backup."""
+
+RESTORE_RETRY_SECONDS = 0.5
+"""How often a restored member checks whether its clock has been set."""
 
 JOIN_TOKEN_FOUNDING_SECONDS = 86_400
 """How long a new token may found a cluster. Afterwards the loss of all disks is told, and no empty cluster begins."""

@@ -45,6 +45,17 @@ class SystemClock:
     monotonic = staticmethod(time.monotonic)
 
 
+def clock_problem(now: float) -> str:
+    """Return why a reading of the wall clock cannot be right; empty if it can.
+
+    >>> clock_problem(60), clock_problem(1_800_000_000)
+    ("this machine's clock says 1970-01-01; waiting until it is set", '')
+    """
+    if limits.WALL_CLOCK_SECONDS_MIN <= now < limits.WALL_CLOCK_SECONDS_MAX:
+        return ""
+    return f"this machine's clock says {time.strftime('%Y-%m-%d', time.gmtime(now))}; waiting until it is set"
+
+
 def system_rng() -> Rng:
     """Return a generator seeded from the operating system."""
     return random.SystemRandom()

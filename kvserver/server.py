@@ -43,6 +43,7 @@ from kvserver.node.shell.slow_requests import SlowRequests
 from kvserver.node.start import founding
 from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
 from kvserver.node.start.founding import ClusterView, encode_members, is_expected
+from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.security.credentials import Credentials
@@ -230,6 +231,7 @@ class Server:
                     await self._attendant.finish_founding()
             finally:
                 waiting.cancel()
+            await bump_revision(engine)
             if config.initial_corrupt_check:
                 await checks.check_before_serving()
             compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0

@@ -48,6 +48,7 @@ def beginning_of(config: Config, home: Home) -> Beginning:
     authorities = read_files(staged, SAVED) if is_restore else {}
     parts = (
         backup and _digest(backup, os.stat(backup).st_mtime_ns),
+        backup and "bumped to the clock",  # 0.3.0 restores at another revision, so it must not be a co-founder
         "own certificates" if config.has_own_peer_certificate else fingerprint(authorities),
     )
     return Beginning(" ".join(filter(None, parts)), backup, authorities, is_restore)

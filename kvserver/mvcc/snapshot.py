@@ -270,7 +270,7 @@ def _add_keys(store: Versions, block: Records) -> None:
     if any(is_known) or TOMBSTONE in is_deletion:
         for place, record in enumerate(records):
             if is_known[place] or is_deletion[place] == TOMBSTONE:
-                _replace(store, keys[place], record, mains[place])
+                add_version(store, keys[place], record, mains[place])
 
 
 def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
@@ -308,7 +308,7 @@ def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
     log.load(kept_mains, entries)
 
 
-def _replace(store: Versions, key: bytes, record: bytes, revision: int) -> None:
+def add_version(store: Versions, key: bytes, record: bytes, revision: int) -> None:
     """Let a record follow what a key had before; it may stand among the live ones already."""
     live, histories = store._live, store._history
     replaced = live.pop(key, record) if record[0] == TOMBSTONE else live.get(key, record)

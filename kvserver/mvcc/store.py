@@ -30,6 +30,7 @@ from kvserver.mvcc.records import (
     decode_all,
     first_version,
     parse_key_value,
+    raised,
     tombstones,
 )
 from kvserver.mvcc.revision_log import CHUNK_ENTRIES, Entry
@@ -442,6 +443,17 @@ class Store(Versions):
             callback()
         self.compact_revision = revision
         return self._compaction.run(revision)
+
+    def bump(self, revision: int) -> Generator[None, None, None]:
+        """Move a restored store on to a later revision and :meth:`compact` there, as its restore did before."""
+        assert self.raised_revisions
+        record = raised(revision)
+        snapshot.add_version(self, b"", record, revision)
+        self.size_bytes += len(record)
+        self._log.skip_to(revision)
+        self._log.append(record)
+        self.revision = revision
+        return self.compact(revision)
 
     @property
     def removed_revision(self) -> int:

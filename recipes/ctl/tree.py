@@ -108,8 +108,9 @@ _RESTORE_LONG = """Makes the data directory of one member from a snapshot file.
 Run it on each machine with the same file, --initial-cluster and --initial-cluster-token, then start the members with
 the same flags. The members found a new cluster; those of the old one cannot join it.
 
-Revisions are increased, so that clients that knew the store before notice the change, and no fencing token comes a
-second time. --bump-revision=0 keeps the revisions, and the history with them."""
+At its first start the cluster moves its revision to the microseconds since 1970, so clients notice the change and no
+fencing token repeats, even if a backup is restored twice. --bump-revision=N adds exactly N instead; 0 keeps the
+revisions and the history."""
 
 
 def get_command() -> Command:
@@ -362,7 +363,12 @@ def _snapshot() -> Command:
                         "directory of etcd)",
                     ),
                     Flag("initial-memory-map-size", 0, "Accepted for scripts written for etcdutl; changes nothing"),
-                    Flag("bump-revision", 1_000_000_000, "How much to increase the latest revision after restore"),
+                    Flag(
+                        "bump-revision",
+                        1_000_000_000,
+                        "How much to increase the latest revision after restore; unless given, this applies only to a "
+                        "revision that is ahead of the clock",
+                    ),
                     Flag(
                         "mark-compacted",
                         True,

@@ -12,7 +12,6 @@ import pytest
 from kvserver.errors import DataDirError
 from kvserver.node.start.data_dir import open_data_dir
 from kvserver.node.start.founding import Identity
-from kvserver.node.start.initial_snapshot import RAISE_BY
 from kvserver.storage import OsFileSystem
 from recipes import Client
 from recipes.ctl.cli import main
@@ -96,17 +95,17 @@ async def test_a_cluster_begins_with_a_snapshot_as_etcd_does(tmp_path: Path) -> 
             await kv.maintenance.save_snapshot(snapshot, cluster["m2"].endpoint)
     with ClusterProcesses(args=[f"--initial-snapshot={snapshot}"]) as cluster:
         async with Client(cluster.endpoints.split(","), timeout=30) as kv:
+            after = await picture_of(kv)
             hashes = {
-                await kv.maintenance.hash_kv(member.endpoint, revision=before.revision + RAISE_BY)
+                await kv.maintenance.hash_kv(member.endpoint, revision=after.revision)
                 for member in cluster.members.values()
             }
-            after = await picture_of(kv)
-    assert after.keys == {before.revision + RAISE_BY: before.keys[before.revision]}
+    assert after.keys == {after.revision: before.keys[before.revision]}
     assert (after.leases, after.users) == (before.leases, before.users)
-    flags = (f"--bump-revision={RAISE_BY}", "--mark-compacted")
+    flags = (f"--bump-revision={after.revision - before.revision}", "--mark-compacted")
     with restored_etcd(snapshot, tmp_path / "etcd", *flags) as etcd:
         async with Client(etcd.endpoint, timeout=30) as kv:
-            assert hashes == {await kv.maintenance.hash_kv(revision=before.revision + RAISE_BY)}
+            assert hashes == {await kv.maintenance.hash_kv(revision=after.revision)}
 
 
 async def live_on(kv: Client) -> None:

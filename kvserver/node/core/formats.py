@@ -54,6 +54,8 @@ SPACE_ALARM = b"\x11"
 RESERVE_PUT = b"\x12"
 RESERVE_TXN = b"\x13"
 """A put or txn on a full store: it is applied only if ``reserve`` admits it."""
+REVISION_BUMP = b"\x14"
+"""The revision that a restored store jumps to before it serves. From data format 4 on."""
 FORWARDED = b"\x40"
 """A proposal that another member than the leader took: 16 bytes that identify it there, then a kind and its request."""
 FORWARDED_BYTES = 17
@@ -65,7 +67,7 @@ FORWARDABLE = frozenset(
     for kind in (
         *(PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_REVOKE, ALARM, MEMBER_PUBLISH),
         *(AUTH_CHANGE, LOGIN, TOKENS_USED, SETTINGS),
-        *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN),
+        *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN, REVISION_BUMP),
     )
 )
 """The kinds that any member may propose, as they are or named."""
@@ -89,6 +91,7 @@ _CHECKPOINT = struct.Struct("<qQ")  # lease id, remaining seconds
 _DIGEST = struct.Struct("<32s")
 _BUDGET = struct.Struct("<QQQ")  # member id, quota, memory
 _ALARM = struct.Struct("<Q")  # member id
+_REVISION = struct.Struct("<q")
 
 CLUSTER = NAMED + _NAME.pack(0, 0)
 """Stands before the kind of what the cluster proposes by itself: it needs no permission. No user has an empty name."""
@@ -180,6 +183,16 @@ def encode_alarm(member_id: int) -> bytes:
 def decode_alarm(data: bytes) -> int:
     """Decode what :func:`encode_alarm` made, with its kind before it."""
     return int(_ALARM.unpack_from(data, 1)[0])
+
+
+def encode_revision(revision: int) -> bytes:
+    """Encode the target of a revision bump, without the kind."""
+    return _REVISION.pack(revision)
+
+
+def decode_revision(data: bytes) -> int:
+    """Decode what :func:`encode_revision` made, with its kind before it."""
+    return int(_REVISION.unpack_from(data, 1)[0])
 
 
 def encode_login(digest: bytes, revision: int, user: str) -> bytes:

@@ -137,6 +137,7 @@ class StateHeader:
     auth: Mapping[str, object] | None = None
     """What :meth:`AuthStore.snapshot` returned; None if there never was a user or a role."""
     space: SpaceState = field(default_factory=SpaceState)
+    is_bump_pending: bool = False
 
     def encode(self) -> bytes:
         """Return the chunk."""
@@ -174,6 +175,7 @@ class StateHeader:
             **users,
             **settings,
             **space,
+            **({"bump_pending": True} if self.is_bump_pending else {}),
         }
 
     @classmethod
@@ -221,6 +223,7 @@ class StateHeader:
                     {member_id: Budget(*sizes) for member_id, *sizes in fields.get("budgets", ())},
                     fields.get("space_alarm", 0),
                 ),
+                is_bump_pending=fields.get("bump_pending", False),
             )
         except (ValueError, KeyError, TypeError) as error:
             raise DataDirError(f"{name}: the snapshot's header is not of this format: {error!r}") from error
@@ -287,6 +290,8 @@ class StateMachine:
         self.no_space = False
         """Whether etcd's NOSPACE is raised, by any member or client: it stops all growth until it is disarmed."""
         self.space = SpaceState()
+        self.is_bump_pending = False
+        """Whether the store was restored from a backup and still waits for its ``REVISION_BUMP``."""
         self.reserve_rejections = 0
         self.corrupt = False
         """Whether CORRUPT is raised, by any member."""
@@ -319,6 +324,7 @@ class StateMachine:
             formats.SPACE_ALARM[0]: self._apply_space_alarm,
             formats.RESERVE_PUT[0]: self._apply_reserve_put,
             formats.RESERVE_TXN[0]: self._apply_reserve_txn,
+            formats.REVISION_BUMP[0]: self._apply_revision_bump,
             formats.FORWARDED[0]: self._apply_forwarded,
             formats.NAMED[0]: self._apply_named,
         }
@@ -562,6 +568,14 @@ class StateMachine:
         job = self._add_job(removal, answer)
         return job if request.physical else answer
 
+    def _apply_revision_bump(self, data: bytes, request: object) -> Result:
+        if self.is_bump_pending:  # every member proposes one
+            self.is_bump_pending = False
+            self.before_telling()
+            self._add_job(self.store.bump(max(formats.decode_revision(data), self.store.revision + 1)))
+            log.info("the restored store continues at revision %d", self.store.revision)
+        return b""
+
     def _add_job(self, removal: Generator[None, None, None], answer: bytes = b"") -> Job:
         def steps() -> Generator[None, None, bytes]:
             yield from removal
@@ -775,6 +789,7 @@ class StateMachine:
             sorted(self._alarms),
             None if self.auth.is_untouched else self.auth.snapshot(),
             self.space,
+            self.is_bump_pending,
         )
         return chain(header.encode_slices(self.lessor.snapshot_slices()), self.store.snapshot())
 
@@ -822,6 +837,7 @@ class StateMachine:
         self.applied_index = self.restored_index = header.index
         self.applied_term = header.term
         self.space = header.space
+        self.is_bump_pending = header.is_bump_pending
         self._alarms = dict.fromkeys(header.alarms)
         self._alarms_changed()
         self.store.adopt(store)

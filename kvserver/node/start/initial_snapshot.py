@@ -42,10 +42,6 @@ from kvserver.version import ETCD_VERSION, PEER_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
 
-RAISE_BY = 1_000_000_000
-"""Revisions that a restored store is raised by unless told otherwise: more than were written since any backup that is
-worth restoring, so that none comes a second time."""
-
 PROGRESS_SECONDS = 2.0
 
 UNFINISHED_SUFFIX = ".restoring"
@@ -60,14 +56,15 @@ class InitialSnapshot:
 
     Attributes:
         path: where it is.
-        raise_by: revisions that the store is raised by; see ``interop.contents``.
+        raise_by: revisions that the store is raised by; see ``interop.contents``. By default it is raised by one now,
+            and to the clock at its first start; see ``revision_bump``.
         needs_digest: whether to refuse a file without a checksum at its end; without one, every value is checked.
         progress: is told how far it is.
         identity: who the member is, where the founders have agreed on that and on the file.
     """
 
     path: str
-    raise_by: int = RAISE_BY
+    raise_by: int | None = None
     needs_digest: bool = True
     progress: ProgressCallback = lambda done, total: None
     identity: Identity | None = None
@@ -96,12 +93,13 @@ class InitialSnapshot:
         database = contents.database
         with ThreadPoolExecutor(1) as thread:
             digest = thread.submit(self._digest)
-            content = (database.stored_digest() or digest.result()) + self.raise_by.to_bytes(8, "big")
+            bump = b"clock" if self.raise_by is None else self.raise_by.to_bytes(8, "big")
+            content = (database.stored_digest() or digest.result()) + bump
             identity = self.identity or founding.found(config, view, content)
             index = len(identity.founders)
 
             def state() -> Iterator[bytes]:
-                yield _header(contents, identity, index).encode()
+                yield _header(contents, identity, index, is_bump_pending=self.raise_by is None).encode()
                 chunks = contents.store_chunks(thorough=not database.has_digest)
                 yield from counted(chunks, database.used_bytes, self.progress)
                 digest.result()  # nothing counts of a damaged file
@@ -121,7 +119,7 @@ class InitialSnapshot:
                 f"{self.path}: a running etcd writes to it: stop that etcd, or take a snapshot of it with "
                 "'kvctl snapshot save'"
             )
-        contents = Contents(file, self.path, self.raise_by)
+        contents = Contents(file, self.path, 1 if self.raise_by is None else self.raise_by)
         if self.needs_digest and not contents.database.has_digest:
             raise DatabaseError(
                 f"{self.path}: snapshot missing hash: it was cut short, or it is not a snapshot but the database of a "
@@ -236,14 +234,14 @@ def _is_locked(file: BinaryIO) -> bool:
     return False
 
 
-def _header(contents: Contents, identity: Identity, index: int) -> StateHeader:
+def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pending: bool) -> StateHeader:
     """Return everything of the new state but the history."""
     kept = contents.surroundings
     users = AuthStore(token_ttl_seconds=1.0)
     users.load(kept.users)
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
-    # Members of an older release could not clear a checkpoint, so they are kept out of a cluster that begins with one.
-    release = PEER_VERSION if any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
+    # Members of an older release can neither apply the bump nor clear a checkpoint, so they are kept out.
+    release = PEER_VERSION if is_bump_pending or any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
     return StateHeader(
         index=index,
         term=FOUNDING_TERM,
@@ -253,6 +251,7 @@ def _header(contents: Contents, identity: Identity, index: int) -> StateHeader:
         leases=list(kept.leases),
         alarms=[(alarm.memberID, alarm.alarm) for alarm in kept.alarms],
         auth=None if users.is_untouched else users.snapshot(),
+        is_bump_pending=is_bump_pending,
     )
 
 

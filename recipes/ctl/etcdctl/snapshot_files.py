@@ -137,7 +137,8 @@ def restore(invocation: Invocation) -> None:
     if config.wal_dir and config.wal_path.exists():
         raise CommandError(EXIT_ERROR, f'wal-dir "{config.wal_path}" exists')
     progress = ProgressLine(invocation, "restored")
-    snapshot = InitialSnapshot(path, raise_by, needs_digest=not flags.on("skip-hash-check"), progress=progress)
+    exact = raise_by if "bump-revision" in flags.given else None
+    snapshot = InitialSnapshot(path, exact, needs_digest=not flags.on("skip-hash-check"), progress=progress)
     try:
         identity = make_data_dir(OsFileSystem(), config, snapshot)
     except StartupError as error:

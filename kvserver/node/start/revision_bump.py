@@ -1,0 +1,52 @@
+"""The last step of a restore: before anything is served, the revision jumps to the microseconds since 1970.
+
+A fixed bump repeats revisions, and so fencing tokens, when a second restore uses the same or an older backup. Nothing
+of the lost cluster is left to say how far it came, but no cluster writes a million revisions per second: the clock is
+ahead of all of them. Members restore the file independently and at different times, so they agree on one reading of
+the clock through the log. Each proposes its own, and the first entry counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+
+from kvserver import limits
+from kvserver.errors import KvError
+from kvserver.node.core import formats
+from kvserver.node.core.engine import Engine
+from kvserver.node.service import outcome
+from kvserver.runtime import clock_problem
+
+log = logging.getLogger(__name__)
+
+
+async def bump_revision(engine: Engine, wall_clock: Callable[[], float] = time.time) -> None:
+    """Return when no bump is pending or the member has stopped; waits while the clock is clearly wrong."""
+    logged = ""
+    while engine.machine.is_bump_pending and not engine.is_stopped:
+        now = wall_clock()
+        problem = clock_problem(now) or await _propose(engine, int(now * 1_000_000))
+        if problem:
+            if problem != logged:
+                log.warning("the restore is not finished: %s", problem)
+            logged = problem
+            await asyncio.sleep(limits.RESTORE_RETRY_SECONDS)
+
+
+async def _propose(engine: Engine, revision: int) -> str:
+    """Propose the bump; return why it failed, if it did."""
+    if revision <= engine.machine.store.revision:
+        revision = engine.machine.store.revision + limits.RESTORE_BUMP_REVISIONS
+        log.warning(
+            "the backup's revision is ahead of this clock, so restoring it a second time can repeat fencing tokens"
+        )
+    try:
+        await outcome(
+            lambda raw, done: engine.propose(formats.REVISION_BUMP, raw, None, done), formats.encode_revision(revision)
+        )
+    except KvError as error:
+        return error.message
+    return ""
