@@ -4,8 +4,9 @@ $ kvserver cert init certs
 $ kvserver cert member certs m1 10.0.0.1
 $ kvserver cert client certs deploy
 $ kvserver cert revoke certs deploy
+$ kvserver cert list certs
 
-Without the directory, ``client`` and ``revoke`` are carried out by a cluster that has its own authorities.
+Without the directory, ``client``, ``revoke`` and ``list`` are carried out by a cluster that has its own authorities.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from __future__ import annotations
 import argparse
 import shlex
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from kvserver.cluster import commands
 from kvserver.errors import KvError, StartupError
-from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, CertDirectory
+from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, CertDirectory, listing
 from kvserver.security.settings import client_environment
 
 
@@ -28,14 +30,14 @@ def parser() -> argparse.ArgumentParser:
         prog="kvserver cert",
         description="Make the certificates of a secure cluster: once two authorities, then one certificate for each "
         "member and each client. A cluster started with --join has its own authorities: on a member's machine, "
-        "'client NAME' and 'revoke NAME' need no DIR.",
+        "'client NAME', 'revoke NAME' and 'list' need no DIR.",
         epilog="The directory holds the authorities' keys. Keep it on a machine that nobody else uses.",
     )
     steps = command.add_subparsers(dest="step", required=True, metavar="STEP")
 
     def add(name: str, text: str, *, issues: bool = True) -> argparse.ArgumentParser:
         step = steps.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
-        if name in ("client", "revoke"):
+        if name in ("client", "revoke", "list"):
             step.add_argument(
                 "directory",
                 type=Path,
@@ -71,6 +73,7 @@ def parser() -> argparse.ArgumentParser:
     client.add_argument("--out", metavar="FOLDER", help="where to write what the cluster has signed (NAME)")
     revoke = add("revoke", "revoke all certificates of a client or member", issues=False)
     revoke.add_argument("name", metavar="NAME", help="its name; clients/NAME or members/NAME if there are both")
+    add("list", "show when the CAs and the latest certificate of each holder expire", issues=False)
     add("save", "save a cluster's own authorities, which are in no backup", issues=False)
     add("restore", "give a running cluster its authorities, saved or made by init, to sign with", issues=False)
     return command
@@ -95,12 +98,14 @@ def _run(options: argparse.Namespace) -> str:
             f"{directory.path} has an authority for members and one for clients. Keep it secret.\n"
             f"Next, for each member: kvserver cert member {directory.path} NAME HOST\n"
         )
+    if options.step == "list":
+        return listing(directory.listed(), time.time())
     if options.step == "revoke":
         folder, revoked = directory.revoke(options.name)
         return (
             f"All certificates of {folder} are revoked. Copy the list to the folder of each member:\n"
             f"  scp {revoked} MACHINE:FOLDER/\n"
-            "No restart is needed: who connects from then on is refused.\n"
+            "No restart is needed: its connections are closed, and new ones are refused.\n"
         )
     if options.step == "member":
         days = options.days or directory.days_apart(options.name)
@@ -119,7 +124,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run the command with the arguments after ``cert``; return the exit code."""
     command = parser()
     options, rest = command.parse_known_args(arguments)
-    if options.directory is None and len(rest) == 1 and not rest[0].startswith("-"):
+    if options.directory is None and "name" in options and len(rest) == 1 and not rest[0].startswith("-"):
         # With a flag between DIR and NAME, argparse takes the first word for the name.
         options.directory, options.name = Path(options.name), rest.pop()
     if rest:

@@ -36,7 +36,7 @@ from kvserver.config import Config
 from kvserver.config.joining import founders_expected
 from kvserver.config.options import DEFAULT_NAME
 from kvserver.errors import Code, ConfigError, KvError
-from kvserver.runtime import Clock, Rng
+from kvserver.runtime import Clock, Rng, clock_problem
 from kvserver.web.listener import Listener
 
 log = logging.getLogger(__name__)
@@ -149,6 +149,8 @@ class Arrival:
         machine = formation.standing().machine
         answers = await self._ask(formation.whom_to_ask(urls), beginning)
         standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
+        if not any(one.cluster_id for one in standings.values()):
+            self._check_clock(beginning)
         step = formation.decide(urls, standings, self._hindrance(beginning))
         if isinstance(step, Promise):
             await self._promise(step.charter, beginning)
@@ -171,6 +173,17 @@ class Arrival:
         self._home.renew_identity(content)
         self._is_id_from_disk = False
         self._formation = None
+
+    def _check_clock(self, beginning: Beginning) -> None:
+        """Refuse to bootstrap with a clock that is clearly wrong: it would date the CAs and a restore's revision."""
+        now = time.time()
+        if problem := clock_problem(now):
+            raise KvError(problem)
+        if beginning.is_restore and now < self._token.created - limits.JOIN_TOKEN_FOUNDING_SECONDS:
+            raise KvError(
+                "this machine's clock is more than a day behind the token's creation; set the clock, or give all "
+                "machines a token from 'kvserver token create --new'"
+            )
 
     def _hindrance(self, beginning: Beginning) -> Hindrance:
         if beginning.is_restore:
@@ -238,7 +251,7 @@ class Arrival:
             return
         machine = next(founder for founder in charter.founders if founder.id == home.record.id)
         if files := home.record.proposed[str(charter.cluster_id)]:
-            home.write(files | Authorities(files).sign_machine(self._signing_request(machine)))
+            home.write(files | Authorities(files).sign_machine(self._signing_request(machine), member_id=machine.id))
         home.save(replace(self._record(machine, charter.cluster_id), promise=charter))
         log.info("founding cluster %x of %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
 

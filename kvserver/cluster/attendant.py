@@ -19,7 +19,7 @@ from kvserver.cluster.ledger import TrustLedger
 from kvserver.cluster.registrar import Registrar
 from kvserver.cluster.signer import Signer
 from kvserver.cluster.tokens import JoinToken
-from kvserver.cluster.upkeep import Upkeep, renew_alone
+from kvserver.cluster.upkeep import Upkeep, renew_at_start
 from kvserver.config import Config
 from kvserver.duties import begin_duty
 from kvserver.errors import ConfigError, KvError
@@ -101,7 +101,7 @@ class Attendant:
                 "network address in --initial-advertise-peer-urls",
                 ",".join(config.initial_advertise_peer_urls),
             )
-        renew_alone(config, home)
+        renew_at_start(config, home)
         return self._first_start(config) if is_new else (config, None)
 
     async def _refuse_beside_leader(self) -> None:
@@ -162,8 +162,9 @@ class Attendant:
         self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
         upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
         upkeep.offer_admin_env()
-        upkeep.note_first_token()
-        engine.machine.settings_listeners.append(upkeep.note_first_token)
+        for listener in (upkeep.note_first_token, upkeep.store_revocations):
+            listener()
+            engine.machine.settings_listeners.append(listener)
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
         self._tasks = [begin_duty(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
 

@@ -17,6 +17,7 @@ from kvserver.errors import StartupError
 from kvserver.inputs import read_file
 from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, ISSUED, member_hosts
 from kvserver.security.issuing import Authority
+from kvserver.security.revocation import serial_in_lineage
 from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
 
 PemFiles = dict[str, str]
@@ -59,20 +60,29 @@ class Authorities:
             raise StartupError(f"the authorities are not complete: {error.args[0]} is missing") from None
         self._files = files
 
-    def sign_machine(self, request: SigningRequest, days: int = CERTIFICATE_DAYS) -> PemFiles:
-        """Return the :data:`MACHINE_CERTIFICATES`."""
+    def sign_machine(self, request: SigningRequest, days: int = CERTIFICATE_DAYS, *, member_id: int = 0) -> PemFiles:
+        """Return the :data:`MACHINE_CERTIFICATES`; with a member id they are revoked together with their renewals."""
+
+        def serial() -> int:
+            return member_id and serial_in_lineage(member_id, request.member_key)
+
         name = request.name.encode()[:64].decode(errors="ignore")  # the longest common name
         hosts = member_hosts(request.hosts)
-        member = self._members.sign(request.member_key.encode(), name, hosts, is_server=True, days=days)
+        member = self._members.sign(
+            request.member_key.encode(), name, hosts, is_server=True, days=days, serial=serial()
+        )
         return {
-            "admin.crt": self.sign_client(request.admin_key, "root", days, names_user=True),
-            "console.crt": self.sign_client(request.admin_key, "console", days, names_user=False),
+            "admin.crt": self.sign_client(request.admin_key, "root", days, names_user=True, serial=serial()),
+            "console.crt": self.sign_client(request.admin_key, "console", days, names_user=False, serial=serial()),
             "member.crt": member.decode(),
         }
 
-    def sign_client(self, key: str, name: str, days: int, *, names_user: bool) -> str:
+    def sign_client(self, key: str, name: str, days: int, *, names_user: bool, serial: int = 0) -> str:
         """Return the certificate of a client."""
-        return self._clients.sign(key.encode(), name, (), is_server=False, days=days, names_user=names_user).decode()
+        signed = self._clients.sign(
+            key.encode(), name, (), is_server=False, days=days, names_user=names_user, serial=serial
+        )
+        return signed.decode()
 
     def revoke(self, serials: Collection[int]) -> PemFiles:
         """Return both revocation lists with these serial numbers added: a machine has certificates of both."""
@@ -99,6 +109,11 @@ def fingerprint(files: Mapping[str, str]) -> str:
 def serial_of(certificate: str) -> int:
     """Return a certificate's serial number."""
     return x509.load_pem_x509_certificate(certificate.encode()).serial_number
+
+
+def expiry_of(certificate: str) -> int:
+    """Return when a certificate expires, in seconds since 1970."""
+    return int(x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc.timestamp())
 
 
 def only(files: Mapping[str, str], names: Iterable[str]) -> PemFiles:

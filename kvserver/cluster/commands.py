@@ -20,6 +20,7 @@ from kvserver.cluster import restoring
 from kvserver.cluster.authorities import KEYS, MEMBERS_CA, SAVED, Authorities, fingerprint, only, read_files
 from kvserver.cluster.channel import Json, NoAnswerError, call
 from kvserver.cluster.home import OPERATOR_URL, Home
+from kvserver.cluster.ledger import UNRECORDED
 from kvserver.cluster.tokens import NO_AUTHORITY, JoinToken
 from kvserver.config.joining import CLUSTER_FOLDER, join_url
 from kvserver.config.options import DEFAULT_NAME
@@ -167,8 +168,12 @@ def cert(options: argparse.Namespace) -> str:
     if options.step == "client":
         return _client(member, options)
     if options.step == "revoke":
-        count = member.ask("revoke certificates", name=options.name)["count"]
-        return f"All certificates of {options.name} ({count}) are revoked: in a second, new connections are refused.\n"
+        answer = member.ask("revoke certificates", name=options.name)
+        which, caveat = ("The known", f"{UNRECORDED}.\n") if answer.get("is_restored") else ("All", "")
+        revoked = f"{which} certificates of {options.name} ({answer['count']}) are revoked"
+        return f"{revoked}: within a second their connections are closed, and new ones are refused.\n{caveat}"
+    if options.step == "list":
+        return str(member.ask("list certificates")["table"])
     present = read_files(options.directory, SAVED)
     if options.step == "restore":
         Authorities(present)

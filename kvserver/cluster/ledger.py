@@ -4,6 +4,7 @@
     token/<id>           the verifier of each token that counts
     authority/<file>     the authorities' certificates and revocation lists
     issued/<serial>      whose certificate that is, to revoke it: clients/NAME or members/NAME, and the member's id
+    expires/<serial>     when it expires, in seconds since 1970; missing for those that 0.3.0 issued to clients
 
 Releases up to 0.2.0 end when they meet a setting, so the first one waits until every member says that it knows them.
 """
@@ -17,19 +18,26 @@ from functools import partial
 from urllib.parse import quote
 
 from kvserver import errors
-from kvserver.cluster.authorities import PUBLIC, PemFiles, only, serial_of
+from kvserver.cluster.authorities import CLIENTS_CA, MEMBERS_CA, PUBLIC, PemFiles, expiry_of, only, serial_of
 from kvserver.cluster.tokens import Verifier
 from kvserver.errors import Code, KvError
 from kvserver.node.core import formats, leader_calls
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member
 from kvserver.node.service import outcome
-from kvserver.security.cert_directory import ISSUED
+from kvserver.security.cert_directory import ISSUED, Listed
+from kvserver.security.revocation import lineage_of, revoked_serials
+from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
 
-SINCE, TOKEN, AUTHORITY, _ISSUED = "since", "token/", "authority/", "issued/"
+SINCE, TOKEN, AUTHORITY, _ISSUED, _EXPIRES = "since", "token/", "authority/", "issued/", "expires/"
 
 FORMER_MEMBER = -1
 """In the place of a member's id: the certificate is from before a restore, so no present member uses it."""
+
+UNRECORDED = (
+    "This cluster was restored: certificates issued after the last 'kvserver cert save' may be unknown to it, and stay "
+    "valid until they expire or the CAs are replaced"
+)
 
 
 def holder_of(kind: str, name: str) -> str:
@@ -40,8 +48,10 @@ def holder_of(kind: str, name: str) -> str:
 def authority_settings(files: Mapping[str, str], member_id: int = 0) -> dict[str, str]:
     """Return the settings for the files of authorities but their keys; what they issued gets ``member_id``."""
     settings = {AUTHORITY + name: text for name, text in only(files, PUBLIC).items()}
-    for holder, serial in filter(None, map(str.split, files.get(ISSUED, "").splitlines())):
+    for holder, serial, *expiry in filter(None, map(str.split, files.get(ISSUED, "").splitlines())):
         settings[f"{_ISSUED}{int(serial, 16):x}"] = f"{holder} {member_id:x}"
+        if expiry:
+            settings[f"{_EXPIRES}{int(serial, 16):x}"] = str(int(expiry[0]))
     return settings
 
 
@@ -69,15 +79,40 @@ class TrustLedger:
         entries = ((serial, *text.split()) for serial, text in self._below(_ISSUED).items())
         return [(int(serial, 16), holder, int(member_id, 16)) for serial, holder, member_id in entries]
 
+    @property
+    def is_restored(self) -> bool:
+        """Whether the list of issued certificates began with a saved one, which may have been out of date."""
+        return any(member_id == FORMER_MEMBER for _, _, member_id in self.issued())
+
+    def issued_text(self) -> str:
+        """Return the list of issued certificates as :func:`authority_settings` reads it."""
+        expiries = self._below(_EXPIRES)
+        lines = (f"{holder} {serial:x} {expiries.get(f'{serial:x}', '')}" for serial, holder, _ in self.issued())
+        return "".join(f"{line.rstrip()}\n" for line in lines)
+
+    def listed(self) -> list[Listed]:
+        """Return the CAs and every certificate that they are known to have issued."""
+        files, expiries = self.authorities(), self._below(_EXPIRES)
+        lists = only(files, (MEMBERS_REVOKED, CLIENTS_REVOKED)).values()
+        revoked = {lineage_of(serial) for text in lists for serial in revoked_serials(text.encode())}
+        authorities = [Listed(name.removesuffix(".crt"), expiry_of(files[name])) for name in (MEMBERS_CA, CLIENTS_CA)]
+        return authorities + [
+            Listed(holder, int(expiries.get(f"{serial:x}", 0)), lineage_of(serial) in revoked)
+            for serial, holder, _ in self.issued()
+        ]
+
     async def catch_up(self) -> None:
         """Return when this member knows all changes that were acknowledged before."""
         await outcome(lambda _, done: self._engine.read(lambda error: done(error or b"")), b"")
 
     async def note_issued(self, certificates: Iterable[str], holder: str, member_id: int = 0) -> None:
         """Note whose certificates these are, unless that is known."""
-        names = [f"{_ISSUED}{serial_of(certificate):x}" for certificate in certificates]
-        if any(name not in self._engine.machine.membership.settings for name in names):
-            await self.change(dict.fromkeys(names, f"{holder} {member_id:x}"))
+        entries: dict[str, str] = {}
+        for certificate in certificates:
+            serial = f"{serial_of(certificate):x}"
+            entries |= {_ISSUED + serial: f"{holder} {member_id:x}", _EXPIRES + serial: str(expiry_of(certificate))}
+        if any(name not in self._engine.machine.membership.settings for name in entries):
+            await self.change(entries)
 
     async def begin(self, settings: Mapping[str, str | None]) -> None:
         """Write the first settings, if nobody else has; all members have to know settings."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 
 from cryptography import x509
 
@@ -37,7 +38,7 @@ from kvserver.config import Config
 from kvserver.errors import Code, KvError
 from kvserver.inputs import read_file
 from kvserver.node.core.engine import Engine
-from kvserver.security.cert_directory import ISSUED
+from kvserver.security.cert_directory import ISSUED, listing
 from kvserver.security.issuing import is_certificate_of
 
 log = logging.getLogger(__name__)
@@ -64,6 +65,7 @@ class Registrar:
             "revoke token": self._revoke_token,
             "sign client": self._sign_client,
             "revoke certificates": self._revoke_certificates,
+            "list certificates": self._list_certificates,
             "save authorities": self._save_authorities,
             "restore authorities": self._restore_authorities,
         }
@@ -111,9 +113,9 @@ class Registrar:
             try:
                 await self.catch_up()
             except KvError as error:
-                if ask != "save authorities":
+                if ask not in ("save authorities", "list certificates"):
                     raise
-                log.info("saves the authorities as this member knows them: %s", error)  # it may be the last one
+                log.info("using this member's own state, which may be stale: %s", error)  # it may be the last one
             return await self._commands[ask](request)
         if ask == "standing":
             return self._standing(host)
@@ -216,14 +218,17 @@ class Registrar:
     async def _revoke_certificates(self, request: Json) -> Json:
         count = await self._signer.revoke(request["name"])
         log.info("revoked %d certificates of %s", count, request["name"])
-        return {"count": count}
+        return {"count": count, "is_restored": self._ledger.is_restored}
+
+    async def _list_certificates(self, request: Json) -> Json:
+        self._signer.check_signs()
+        return {"table": listing(self._ledger.listed(), time.time())}
 
     async def _save_authorities(self, request: Json) -> Json:
         self._signer.check_signs()
         if not self._home.has_keys():
             raise KvError("this member does not have the authorities' keys; run the command on a voter that has")
-        issued = "".join(f"{holder} {serial:x}\n" for serial, holder, _ in self._ledger.issued())
-        return {"files": {**self._ledger.authorities(), ISSUED: issued}}
+        return {"files": {**self._ledger.authorities(), ISSUED: self._ledger.issued_text()}}
 
     async def _restore_authorities(self, request: Json) -> Json:
         files, config = only(request["files"], SAVED), self._config

@@ -17,7 +17,7 @@ from kvserver.cluster.addresses import are_plain
 from kvserver.cluster.authorities import KEYS, PUBLIC, Authorities, PemFiles, SigningRequest, only
 from kvserver.cluster.channel import Json
 from kvserver.cluster.home import Home
-from kvserver.cluster.ledger import AUTHORITY, TrustLedger, holder_of
+from kvserver.cluster.ledger import AUTHORITY, UNRECORDED, TrustLedger, holder_of
 from kvserver.errors import Code, KvError, StartupError
 from kvserver.node.core import leader_calls
 from kvserver.node.core.engine import Engine
@@ -49,7 +49,7 @@ class Signer:
 
     async def machine(self, request: SigningRequest, member_id: int) -> PemFiles:
         """Return the certificates of a member's machine, and the authorities' public files."""
-        files = await self._sign({"machine": asdict(request)})
+        files = await self._sign({"machine": asdict(request), "member_id": member_id})
         await self._ledger.note_issued(files.values(), holder_of("members", request.name), member_id)
         return self._ledger.authorities() | files
 
@@ -70,7 +70,8 @@ class Signer:
         in_use = {one for member in members for one in (member.member_id, holder_of("members", member.name))}
         serials = [serial for serial, holder, member_id in found if (member_id or holder) not in in_use]
         if not serials:
-            raise KvError(f"{name} is a member: remove it first" if found else f"nothing was issued to {name}")
+            unknown = f"nothing was issued to {name}" + (f". {UNRECORDED}" if self._ledger.is_restored else "")
+            raise KvError(f"{name} is a member: remove it first" if found else unknown)
         before = self._ledger.authorities()
         lists = await self._sign({"revoke": [f"{serial:x}" for serial in serials], "before": before})
         await self._ledger.change(
@@ -104,7 +105,7 @@ class Signer:
     def _sign_here(self, order: Json) -> PemFiles:
         authorities = Authorities(only(order.get("before") or self._ledger.authorities(), PUBLIC) | self._keys())
         if "machine" in order:
-            return authorities.sign_machine(SigningRequest(**order["machine"]))
+            return authorities.sign_machine(SigningRequest(**order["machine"]), member_id=order.get("member_id", 0))
         if "client" in order:
             return {"client.crt": authorities.sign_client(**order["client"])}
         return authorities.revoke([int(serial, 16) for serial in order["revoke"]])

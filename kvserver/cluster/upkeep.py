@@ -43,7 +43,7 @@ from kvserver.node.core.engine import Engine
 from kvserver.security.cert_directory import member_hosts
 from kvserver.security.issuing import needs_renewal
 from kvserver.security.revocation import revoked_serials
-from kvserver.security.settings import CLIENTS_REVOKED
+from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +61,17 @@ def due_request(config: Config, home: Home) -> SigningRequest | None:
 def renew_alone(config: Config, home: Home) -> None:
     """Renew a voter's certificates if it is time. It needs nobody, so a cluster starts whose certificates all ended."""
     if home.has_keys() and (request := due_request(config, home)):
-        _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request))
+        _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request, member_id=home.record.id))
+
+
+def renew_at_start(config: Config, home: Home) -> None:
+    """Like :func:`renew_alone`, but a member whose CA has expired starts anyway: its data has to be backed up."""
+    try:
+        renew_alone(config, home)
+    except StartupError as error:
+        if not (home.path / "member.crt").exists():
+            raise
+        _warn(str(error))
 
 
 def _keep(home: Home, files: PemFiles) -> None:
@@ -140,6 +150,19 @@ class Upkeep:
                 self.home.save(self._listed_record())
             except OSError as error:
                 _warn(str(error))
+
+    def store_revocations(self) -> None:
+        """Write the revocation lists as they are applied, so that a member that has caught up also enforces them.
+
+        Lists only grow. While the log is replayed, the settings may be older than the files, which then stay.
+        """
+        try:
+            for name, text in only(self.ledger.authorities(), (MEMBERS_REVOKED, CLIENTS_REVOKED)).items():
+                stored = self.home.read(name).get(name)
+                if text != stored and (not stored or revoked_serials(text.encode()) - revoked_serials(stored.encode())):
+                    self.home.write({name: text})
+        except (OSError, ValueError) as error:
+            _warn(str(error))  # the next round writes them again
 
     def _listed_record(self) -> MachineRecord:
         """Return the record with which a member that began by a list can go on with ``--join``."""

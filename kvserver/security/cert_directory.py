@@ -16,14 +16,17 @@ from __future__ import annotations
 import ipaddress
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from cryptography import x509
 
 from kvserver.errors import StartupError
-from kvserver.security.expiry import first_expiry
+from kvserver.security.expiry import DAY_SECONDS, first_expiry, in_words
 from kvserver.security.issuing import Authority, Issued, replace_file
+from kvserver.security.revocation import revoked_serials
 from kvserver.security.settings import CLIENTS_REVOKED, MEMBER_FILES, MEMBERS_REVOKED
 
 AUTHORITY_DAYS = 3650
@@ -44,6 +47,28 @@ _CERTIFICATES = {"clients": "client.crt", "members": MEMBER_FILES["cert_file"]}
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9])?")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")  # no common name is longer
+
+
+class Listed(NamedTuple):
+    """A certificate in ``kvserver cert list``; ``not_after`` is in seconds since 1970, or 0 if it is unknown."""
+
+    holder: str
+    not_after: int
+    is_revoked: bool = False
+
+
+def listing(certificates: Iterable[Listed], now: float) -> str:
+    """Return a table of each holder's latest certificate: the next to expire first, the revoked ones last."""
+    latest = {(one.holder, one.is_revoked): one for one in sorted(certificates)}.values()
+    rows = [("NAME", "EXPIRES", "STATUS")]
+    for one in sorted(latest, key=lambda one: (one.is_revoked, one.not_after)):
+        date, status = "unknown", "issued by an earlier release"
+        if one.not_after:
+            date = f"{datetime.fromtimestamp(one.not_after, UTC):%Y-%m-%dT%H:%M:%SZ}"
+            status = in_words((one.not_after - now) / DAY_SECONDS)
+        rows.append((one.holder, date, "revoked" if one.is_revoked else status))
+    width = max(len(holder) for holder, _, _ in rows)
+    return "".join(f"{holder:{width}}  {date:20}  {status}\n" for holder, date, status in rows)
 
 
 class CertDirectory:
@@ -131,13 +156,35 @@ class CertDirectory:
         serials = {_serial_of((folder / _CERTIFICATES[folder.parent.name]).read_bytes())}
         if self._issued.exists():  # earlier ones: a certificate may be stolen and renewed since
             lines = [line.split() for line in self._issued.read_text().splitlines()]
-            serials |= {int(serial, 16) for holder, serial in lines if holder == f"{folder.parent.name}/{folder.name}"}
+            serials |= {int(line[1], 16) for line in lines if line[:1] == [f"{folder.parent.name}/{folder.name}"]}
         revoked = certificate.with_suffix(".crl")
         former = revoked.read_bytes() if revoked.exists() else b""
         replace_file(revoked, self._authority(certificate).revoke(serials, former))
         for member in (self.path / "members").glob("*/"):
             self._copy_revoked(member)
         return folder, revoked
+
+    def listed(self) -> list[Listed]:
+        """Return the CAs and the current certificate of each holder.
+
+        Raises:
+            StartupError: there is no CA here, or a file is damaged.
+        """
+        self._check_exists(self.members_ca)
+        paths = {path.stem: path for path in (self.members_ca, self.clients_ca)}
+        for kind, name in _CERTIFICATES.items():
+            paths |= {f"{kind}/{path.parent.name}": path for path in self.path.glob(f"{kind}/*/{name}")}
+        revoked: set[int] = set()
+        found = []
+        try:
+            for path in self.path.glob("*-ca.crl"):
+                revoked |= revoked_serials(path.read_bytes())
+            for holder, path in paths.items():
+                one = x509.load_pem_x509_certificate(path.read_bytes())
+                found.append(Listed(holder, int(one.not_valid_after_utc.timestamp()), one.serial_number in revoked))
+        except ValueError as error:
+            raise StartupError(f"{path} is damaged: {error}") from error
+        return found
 
     def _copy_revoked(self, folder: Path) -> None:
         for name in (CLIENTS_REVOKED, MEMBERS_REVOKED):
@@ -148,9 +195,12 @@ class CertDirectory:
         check_name(name)
         return self.path / kind / name
 
-    def _authority(self, certificate: Path) -> Authority:
+    def _check_exists(self, certificate: Path) -> None:
         if not certificate.exists():
             raise StartupError(f"{certificate} does not exist; make it with: kvserver cert init {self.path}")
+
+    def _authority(self, certificate: Path) -> Authority:
+        self._check_exists(certificate)
         return Authority.load(certificate, certificate.with_suffix(".key"))
 
     def _write(self, folder: Path, issued: Issued, certificate: Path, key: Path) -> Path:

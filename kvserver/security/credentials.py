@@ -1,13 +1,14 @@
 """The one factory of TLS contexts: what one side of a node shows to its peers, and what it demands of them.
 
 The files are looked at when a connection begins, and read again when one has changed: a new certificate, another
-authority and a longer revocation list count from the next connection on. Connections that are open stay. Files that do
-not fit each other, since only half of them are replaced yet, leave the former ones in force, and the log says so.
-A changed revocation list is read on a thread: it may be long, and what reads it takes a tenth of a second to load.
+authority and a longer revocation list count from the next connection on. Files that do not fit each other, since only
+half of them are replaced yet, leave the former ones in force, and the log says so. The revocation list is also polled,
+and open connections of a revoked certificate are closed. It is read on a thread, since it may be long.
 
 OpenSSL checks the chain, the dates and, where this node connects, the server's name. What etcd checks besides is
 checked here after the handshake: allowed names, revocation by serial number, and whether a member comes from its own
-address.
+address. OpenSSL checks nothing when a TLS 1.2 session is resumed, and Python cannot turn its session cache off, so the
+serial numbers and the expiry of each chain are kept from the full handshake and checked again.
 """
 
 from __future__ import annotations
@@ -16,18 +17,22 @@ import asyncio
 import logging
 import os
 import ssl
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from socket import socket
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
+from kvserver import limits
 from kvserver.errors import StartupError
 from kvserver.input_files import bounded_path
 from kvserver.inputs import read_file
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.security import names
-from kvserver.security.revocation import find_revoked, revoked_serials
+from kvserver.security.revocation import lineage_of, revoked_serials
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.security.settings import CIPHERS, VERSIONS, TlsSettings
 from kvserver.security.tls_machine import TlsMachine
@@ -51,6 +56,13 @@ class CertificateFile:
     flag: str
     path: str
     pem: bytes = field(repr=False)
+
+
+class _Chain(NamedTuple):
+    """A peer's certificates: their serial numbers, and when the first of them expires."""
+
+    serials: tuple[int, ...]
+    not_after: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +106,10 @@ class Credentials:
         self._revoked: frozenset[int] = frozenset()
         self._revoked_stamp = _stamp(settings.crl_file)
         self._revoked = self._load_revoked()
+        self._reading_revoked = asyncio.Lock()
+        self._connections: WeakKeyDictionary[TlsMachine, tuple[int, ...]] = WeakKeyDictionary()
+        self._resumable: dict[object, _Chain] = {}
+        """By issuer and serial number of the peer's certificate, until it expires."""
 
     def accept(self, sock: socket) -> SecureSocket:
         """Return a connection that was accepted as one under TLS; its handshake is still to be made."""
@@ -126,14 +142,14 @@ class Credentials:
         """
         settings = self.settings
         machine = sock.machine
-        revoked = self._revoked
-        if settings.crl_file and _stamp(settings.crl_file) != self._revoked_stamp:
-            revoked = await self._read_revoked()
-        if revoked:
-            serial = find_revoked(machine.certificates(), revoked)
-            if serial is not None:
-                raise CertificateRefusedError(f"shows a certificate that was revoked (serial {serial:x})")
         certificate = machine.certificate
+        serials = self._resumable_serials(machine) if certificate and machine.is_resumable else None
+        if settings.crl_file:
+            serials = serials or _serials_of(machine)
+            await self._refresh_revoked()
+            if (serial := self._find_revoked(serials)) is not None:
+                raise CertificateRefusedError(f"shows a certificate that was revoked (serial {serial:x})")
+            self._connections[machine] = serials
         name = names.common_name_of(certificate)
         if settings.allowed_common_names and name not in settings.allowed_common_names:
             raise CertificateRefusedError(
@@ -149,6 +165,53 @@ class Credentials:
             )
         if settings.client_cert_auth:
             machine.common_name = name
+
+    def _resumable_serials(self, machine: TlsMachine) -> tuple[int, ...]:
+        """Return the serial numbers of the chain with which a TLS 1.2 session began; refuse it after its expiry."""
+        certificate, now = machine.certificate, time.time()
+        key = certificate["issuer"], certificate["serialNumber"]
+        if not machine.is_resumed:
+            if key not in self._resumable:
+                self._resumable = {one: chain for one, chain in self._resumable.items() if chain.not_after >= now}
+            ends = (ssl.cert_time_to_seconds(one["notAfter"]) for one in machine.chain(verified=True))
+            self._resumable[key] = _Chain(_serials_of(machine), min(ends))
+        chain = self._resumable.get(key)
+        if chain is None or chain.not_after < now:
+            raise CertificateRefusedError("resumes the TLS session of a certificate that has expired")
+        return chain.serials
+
+    # -- revocation -----------------------------------------------------------------------------------------------
+
+    async def watch_revocations(self) -> None:
+        """Close the connections of certificates that get revoked, until cancelled."""
+        while self.settings.crl_file:
+            await asyncio.sleep(limits.TLS_REVOCATION_POLL_SECONDS)
+            await self._refresh_revoked()
+
+    def _find_revoked(self, serials: Sequence[int]) -> int | None:
+        return next((serial for serial in serials if lineage_of(serial) in self._revoked), None)
+
+    async def _refresh_revoked(self) -> None:
+        """Read the revocation list if it has changed, and enforce it. New connections wait meanwhile."""
+        path = self.settings.crl_file
+        async with self._reading_revoked:
+            stamp = _stamp(path)
+            if stamp == self._revoked_stamp:
+                return
+            try:
+                self._revoked = await asyncio.to_thread(self._load_revoked)
+                log.info("read the changed revocation list", extra={"file": path, "revoked": len(self._revoked)})
+            except StartupError as error:
+                log.error(
+                    "a changed revocation list cannot be used, the former stays in force", extra={"error": str(error)}
+                )
+            self._revoked_stamp = stamp
+        for machine, serials in list(self._connections.items()):
+            if (serial := self._find_revoked(serials)) is not None:
+                del self._connections[machine]
+                if abort := machine.abort and machine.abort():
+                    log.info("closing a connection of a certificate that was revoked (serial %x)", serial)
+                    abort()
 
     # -- files ----------------------------------------------------------------------------------------------------
 
@@ -274,27 +337,13 @@ class Credentials:
                 f"({error.reason or error})",
             ) from error
 
-    async def _read_revoked(self) -> frozenset[int]:
-        """Return what is revoked now that the file has changed. Who comes meanwhile waits as well."""
-        path = self.settings.crl_file
-        stamp = _stamp(path)
-        try:
-            self._revoked = await asyncio.to_thread(self._load_revoked)
-            log.info("read the changed revocation list", extra={"file": path, "revoked": len(self._revoked)})
-        except StartupError as error:
-            log.error(
-                "a changed revocation list cannot be used, the former stays in force", extra={"error": str(error)}
-            )
-        self._revoked_stamp = stamp
-        return self._revoked
-
     def _load_revoked(self) -> frozenset[int]:
         path = self.settings.crl_file
         if not path or (self.settings.crl_may_be_missing and not os.path.exists(path)):
             return self._revoked  # what was revoked stays so, also if the file is lost
         flag = "crl-file" if self.settings.flags else "client-crl-file"
         try:
-            return revoked_serials(self._read(flag, path, INPUT_LARGE_FILE_BYTES_MAX))
+            return frozenset(map(lineage_of, revoked_serials(self._read(flag, path, INPUT_LARGE_FILE_BYTES_MAX))))
         except ValueError as error:
             raise self._error(flag, path, f"no revocation list in PEM or DER form ({error})") from error
 
@@ -310,6 +359,10 @@ class Credentials:
 
 class _EncryptedKeyError(Exception):
     """The key is encrypted, and nobody is there to be asked for its password."""
+
+
+def _serials_of(machine: TlsMachine) -> tuple[int, ...]:
+    return tuple(int(one["serialNumber"], 16) for one in machine.chain(verified=False))
 
 
 def _no_password() -> str:

@@ -19,11 +19,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvserver import limits
 from kvserver.errors import StartupError
 from kvserver.inputs import read_file
 
-CLOCK_LEEWAY = timedelta(hours=1)
-"""Certificates begin to count so much before now: the clocks of the machines differ."""
+CLOCK_LEEWAY = timedelta(hours=15)
+"""How far certificates are backdated: a machine that takes its local time for UTC is up to 14 hours ahead."""
+
+AUTHORITY_NOT_BEFORE = datetime.fromtimestamp(limits.WALL_CLOCK_SECONDS_MIN, UTC)
+"""When every CA becomes valid. Unlike a leaf, it cannot be reissued after the clock that dated it is corrected."""
 
 _SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 
@@ -53,9 +57,8 @@ class Authority:
         """Make a new authority; return it with what has to be kept of it."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject(name)
-        builder = _builder(subject, subject, key.public_key(), days).add_extension(
-            _usage(signs_others=True), critical=True
-        )
+        builder = _builder(subject, subject, key.public_key(), days, since=AUTHORITY_NOT_BEFORE)
+        builder = builder.add_extension(_usage(signs_others=True), critical=True)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         certificate = builder.sign(key, hashes.SHA256())
         return cls(certificate, key), _issued(certificate, key)
@@ -95,7 +98,15 @@ class Authority:
         return Issued(signed, key)
 
     def sign(
-        self, public_key: bytes, name: str, hosts: Sequence[str], *, is_server: bool, days: int, names_user: bool = True
+        self,
+        public_key: bytes,
+        name: str,
+        hosts: Sequence[str],
+        *,
+        is_server: bool,
+        days: int,
+        names_user: bool = True,
+        serial: int = 0,
     ) -> bytes:
         """Return a certificate in PEM form.
 
@@ -106,6 +117,7 @@ class Authority:
             is_server: whether the holder also accepts connections; all may open them.
             days: how long it is valid, but never longer than the authority itself.
             names_user: whether the name is the common name, which makes a client the user of that name.
+            serial: its serial number; random by default.
 
         Raises:
             StartupError: the authority has expired.
@@ -117,7 +129,7 @@ class Authority:
         if until <= datetime.now(UTC):
             raise StartupError(f"the authority's certificate has expired on {until:%Y-%m-%d}, or this clock is wrong")
         subject = _subject(name) if names_user else _subject(name, NameOID.ORGANIZATIONAL_UNIT_NAME)
-        builder = _builder(subject, self._certificate.subject, key, days, until)
+        builder = _builder(subject, self._certificate.subject, key, days, until=until, serial=serial)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         builder = builder.add_extension(_usage(signs_others=False), critical=True)
         usages = [_SERVER, _CLIENT] if is_server else [_CLIENT]
@@ -240,7 +252,14 @@ def _subject(name: str, attribute: x509.ObjectIdentifier = NameOID.COMMON_NAME) 
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int, until: datetime | None = None
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    days: int,
+    *,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    serial: int = 0,
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC).replace(microsecond=0)
     end = now + timedelta(days=days)
@@ -249,8 +268,8 @@ def _builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key)
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_LEEWAY)
+        .serial_number(serial or x509.random_serial_number())
+        .not_valid_before(min(now - CLOCK_LEEWAY, since or now))
         .not_valid_after(min(end, until) if until else end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

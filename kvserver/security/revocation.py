@@ -1,8 +1,17 @@
-"""Certificate revocation lists: which serial numbers do not count any more."""
+"""Certificate revocation lists: which serial numbers do not count any more.
+
+A machine renews its certificates without an operator, so a cluster restored from saved CAs may not know the latest
+ones. Their serial numbers therefore share a prefix, the *lineage*, and revoking one revokes all of them::
+
+    marker:32 | hash of the machine's member id and key:64 | random:64
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import hashlib
+import secrets
+
+_MARKER = b"kvln"
 
 
 def revoked_serials(data: bytes) -> frozenset[int]:
@@ -24,12 +33,12 @@ def revoked_serials(data: bytes) -> frozenset[int]:
     return frozenset(revoked.serial_number for one in lists for revoked in one)
 
 
-def find_revoked(certificates: Iterable[bytes], revoked: frozenset[int]) -> int | None:
-    """Return the first serial number of some certificates in DER form that is revoked; None if none is."""
-    from cryptography import x509
+def serial_in_lineage(member_id: int, public_key: str) -> int:
+    """Return a new serial number for a certificate of a member's machine."""
+    machine = hashlib.sha256(f"{member_id:x} {public_key}".encode()).digest()[:8]
+    return int.from_bytes(_MARKER + machine + secrets.token_bytes(8))
 
-    for data in certificates:
-        serial = x509.load_der_x509_certificate(data).serial_number
-        if serial in revoked:
-            return serial
-    return None
+
+def lineage_of(serial: int) -> int:
+    """Return what a serial number shares with its renewals; any other serial number stands for itself."""
+    return serial >> 64 << 64 if serial >> 128 == int.from_bytes(_MARKER) else serial

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import weakref
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -43,6 +44,7 @@ class SecureSocket(socket.socket):
         self._unsent = b""
         self._unsent_of = 0
         self._finished = False
+        machine.abort = weakref.WeakMethod(self.abort)
 
     @property
     def machine(self) -> TlsMachine:
@@ -217,6 +219,14 @@ class SecureSocket(socket.socket):
                 super().send(farewell)
             except OSError:
                 pass  # the peer has gone, or does not read: it learns of the end by the closed connection
+
+    def abort(self) -> None:
+        """Drop the connection: its user reads the end of the stream next, and closes it."""
+        self._finished, self._read_ahead = True, b""
+        try:
+            self.shutdown(socket.SHUT_RDWR)
+        except OSError:
+            pass  # it has ended already
 
     def close(self) -> None:
         """End the connection in order."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import weakref
 from typing import Any, cast
 
 from kvserver.security.tls_machine import TlsMachine
@@ -32,7 +33,9 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
         self._encrypt = machine.encrypt
         self._protocol = protocol
         self._received = received
+        self._is_aborted = False
         self._is_finished = False
+        machine.abort = weakref.WeakMethod(self.abort)
 
     # -- protocol of the plain transport --------------------------------------------------------------------------
 
@@ -40,7 +43,9 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
         """Connect the protocol."""
         self._plain = cast(asyncio.Transport, transport)
         self._protocol.connection_made(self)
-        if self._received:
+        if self._is_aborted:
+            self._plain.abort()
+        elif self._received:
             self._protocol.data_received(self._received)
 
     def data_received(self, data: bytes) -> None:
@@ -102,8 +107,10 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
             self._encrypt = _nothing
 
     def abort(self) -> None:
-        """End the connection at once."""
-        self._plain.abort()
+        """End the connection immediately, or as soon as it is made."""
+        self._is_aborted = True
+        if hasattr(self, "_plain"):
+            self._plain.abort()
 
     def is_closing(self) -> bool:
         """Whether the end has begun."""

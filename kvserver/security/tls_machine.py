@@ -15,7 +15,8 @@ are :class:`~kvserver.security.secure_socket.SecureSocket` and
 from __future__ import annotations
 
 import ssl
-from collections.abc import Mapping
+import weakref
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -36,9 +37,21 @@ class TlsMachine:
     Attributes:
         common_name: the user that the peer's certificate names, once that is verified and allowed; empty for none.
         is_ended: whether the peer has said that it sends nothing more.
+        abort: the method that drops the connection, set by the shell that owns it now.
     """
 
-    __slots__ = ("_incoming", "_is_amid", "_outgoing", "_read", "_tls", "_write", "common_name", "is_ended")
+    __slots__ = (
+        "__weakref__",
+        "_incoming",
+        "_is_amid",
+        "_outgoing",
+        "_read",
+        "_tls",
+        "_write",
+        "abort",
+        "common_name",
+        "is_ended",
+    )
 
     def __init__(self, context: ssl.SSLContext, *, server_side: bool, server_name: str | None = None) -> None:
         self._incoming = ssl.MemoryBIO()
@@ -51,6 +64,7 @@ class TlsMachine:
         """Whether a part of a record may have been taken in already."""
         self.common_name = ""
         self.is_ended = False
+        self.abort: weakref.WeakMethod[Callable[[], None]] | None = None
 
     # -- handshake ------------------------------------------------------------------------------------------------
 
@@ -76,6 +90,22 @@ class TlsMachine:
     def certificate(self) -> Mapping[str, Any]:
         """The peer's verified certificate, as ``ssl.SSLSocket.getpeercert`` describes it; empty when it has none."""
         return self._tls.getpeercert() or {}
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether this is a server's side of a TLS 1.2 session; with TLS 1.3 it issues no tickets."""
+        return self._tls.server_side and self._tls.version() == "TLSv1.2"
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the handshake resumed a session. OpenSSL has then verified nothing, and knows no chain."""
+        return bool(self._tls.session_reused)
+
+    def chain(self, *, verified: bool) -> list[Mapping[str, Any]]:
+        """Describe like :attr:`certificate` what the peer sent, or else the verified path up to the trusted CA."""
+        session = self._tls._sslobj  # type: ignore[attr-defined]  # the public methods (3.13) return unparsed DER
+        chain = session.get_verified_chain() if verified else session.get_unverified_chain()
+        return [one.get_info() for one in chain or ()]
 
     def certificates(self) -> list[bytes]:
         """Return the certificates that the peer sent in DER form, its own one first."""

@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvserver import limits
+from kvserver.duties import begin_duty
 from kvserver.errors import StartupError
 from kvserver.flags import Address, address_of
 from kvserver.security.credentials import Credentials
@@ -102,6 +103,8 @@ class Listener:
         self._http = http
         self._join = join
         self._handshakes = Handshakes(credentials, self._hand_over, self._note) if credentials is not None else None
+        self._credentials = credentials
+        self._revoking: asyncio.Task[None] | None = None
         self._open_connections = open_connections
         self._connections_max = connections_max
         self._reuse_port = reuse_port
@@ -157,6 +160,8 @@ class Listener:
     def start(self) -> None:
         """Begin to accept."""
         self._is_started = True
+        if self._credentials is not None and self._credentials.settings.crl_file:
+            self._revoking = begin_duty(self._credentials.watch_revocations(), "closes revoked connections")
         for sock in self._sockets:
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
@@ -183,6 +188,8 @@ class Listener:
         self._stop_listening()
         if self._handshakes is not None:
             self._handshakes.close()
+        if self._revoking is not None:
+            self._revoking.cancel()
         for task in self._dismissed:
             task.cancel()
         for waiting in list(self._waiting):

@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -16,6 +16,7 @@ from unittest.mock import Mock, patch
 import orjson
 import pytest
 import pytest_asyncio
+from cryptography import x509
 
 from kvserver import limits
 from kvserver.cluster import upkeep
@@ -227,7 +228,7 @@ def renews(home: Home, day: int) -> bool:
 
 
 def test_a_certificate_signed_by_a_clock_that_was_ahead_is_replaced(voter: Home) -> None:
-    assert [renews(voter, day) for day in (-1000, 260, 270, 0, 0)] == [False, False, True, True, False]
+    assert [renews(voter, day) for day in (-20_000, 260, 270, 0, 0)] == [False, False, True, True, False]
 
 
 def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: Home) -> None:
@@ -237,3 +238,20 @@ def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: Home) 
 def test_an_authority_that_has_ended_says_so(voter: Home) -> None:
     with pytest.raises(StartupError, match="the authority's certificate has expired"):
         renews(voter, AUTHORITY_DAYS + 1)
+
+
+def test_a_member_whose_ca_has_expired_still_starts(voter: Home, caplog: pytest.LogCaptureFixture) -> None:
+    with days_later(AUTHORITY_DAYS + 1):
+        upkeep.renew_at_start(Config(), voter)
+    assert "the authority's certificate has expired" in caplog.text
+
+
+def test_cas_made_with_a_clock_that_was_ahead_work_once_it_is_corrected(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    home.create()
+    with days_later(100):
+        home.write(new_authorities(1))
+        upkeep.renew_alone(Config(), home)
+    assert renews(home, 0)
+    for name in ("members-ca.crt", "clients-ca.crt", "member.crt", "admin.crt"):
+        assert x509.load_pem_x509_certificate((home.path / name).read_bytes()).not_valid_before_utc < datetime.now(UTC)

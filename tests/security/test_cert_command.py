@@ -34,6 +34,27 @@ def test_each_holder_gets_what_it_needs_and_no_more(tmp_path: Path, capsys: pyte
     assert hosts_of(member / "member.crt") == {"10.0.0.1", "m1.example.com", "localhost", "127.0.0.1", "::1"}
 
 
+def test_the_list_shows_what_expires_next(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    certs = str(tmp_path)
+    assert main(["list", certs]) == 1
+    main(["init", certs])
+    main(["member", certs, "m1", "10.0.0.1"])
+    main(["client", certs, "shop", "--days=7"])
+    main(["client", certs, "thief", "--days=1"])
+    main(["revoke", certs, "thief"])
+    capsys.readouterr()
+    assert main(["list", certs]) == 0
+    _, *rows = (line.split(maxsplit=2) for line in capsys.readouterr().out.splitlines())
+    assert [row[0] for row in rows[:2]] == ["clients/shop", "members/m1"]
+    assert {row[0] for row in rows[2:-1]} == {"members-ca", "clients-ca"}
+    shop = x509.load_pem_x509_certificate((tmp_path / "clients" / "shop" / "client.crt").read_bytes())
+    assert rows[0][1:] == [f"{shop.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}", "expires in 6 days"]
+    assert rows[-1][::2] == ["clients/thief", "revoked"]
+    (tmp_path / "clients-ca.crl").write_text("garbage")
+    assert main(["list", certs]) == 1
+    assert "clients-ca.crl is damaged" in capsys.readouterr().err
+
+
 def test_a_renewed_certificate_is_for_the_same_hosts(tmp_path: Path) -> None:
     certs, certificate = str(tmp_path), tmp_path / "members" / "m1" / "member.crt"
     main(["init", certs])

@@ -91,7 +91,7 @@ class TestAuthority:
 
 
 def bare_certificate(
-    path: Path, name: str, authority: Pair | None = None, *, days: tuple[float, float] = (-1, 365)
+    path: Path, name: str, authority: Pair | None = None, *, days: tuple[float, float] = (-1, 365), is_ca: bool = False
 ) -> Pair:
     """Issue a certificate for 127.0.0.1 as short scripts do: without key usage and key identifiers.
 
@@ -100,6 +100,7 @@ def bare_certificate(
         name: its common name.
         authority: who signs it; it is an authority itself when None.
         days: from when until when it is valid, counted from now.
+        is_ca: whether it is an intermediate CA.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -109,7 +110,7 @@ def bare_certificate(
     begin, end = (datetime.now(UTC) + timedelta(days=one) for one in days)
     certificate = (
         x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begin, end)
-        .add_extension(x509.BasicConstraints(ca=authority is None, path_length=None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=is_ca or authority is None, path_length=None), critical=True)
         .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False)
         .sign(signer, hashes.SHA256())
     )

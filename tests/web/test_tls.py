@@ -8,9 +8,11 @@ import os
 import socket
 import ssl
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -19,11 +21,13 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvserver import limits
 from kvserver.config import Config, address_of
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
+from kvserver.security import credentials
 from kvserver.security.cert_directory import CertDirectory
 from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.tls import offer_http2
-from tests.support.certificates import Pair, TestAuthority
+from tests.support.certificates import Pair, TestAuthority, bare_certificate
 from tests.support.processes import free_port
+from tests.support.waiting import SECONDS_MAX
 from tests.web.support import Raw, Served, serving
 
 HTTPS = "https://127.0.0.1:0"
@@ -272,6 +276,78 @@ async def test_a_revoked_certificate_is_refused_on_every_listener_from_the_next_
             assert await is_served(port, good)
 
 
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_open_connections_of_a_revoked_certificate_are_closed(
+    run: Callable[[object], None], authority: TestAuthority, tmp_path: Path
+) -> None:
+    crl = tmp_path / "revoked"
+    good, bad = authority.client("good"), authority.client("bad")
+    authority.revoke(crl)
+
+    async def main() -> None:
+        async with secure(authority, trusted_ca_file=str(authority.file), client_crl_file=str(crl)) as served:
+            kept = await served.connect(authority.context(good))
+            streams = []
+            for protocol in ("h2", "http/1.1"):
+                context = authority.context(bad, (protocol,))
+                reader, writer = await asyncio.open_connection("127.0.0.1", served.port, ssl=context)
+                if protocol == "http/1.1":
+                    body = b'{"create_request":{"key":"Zm9v"}}'
+                    writer.write(
+                        b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+                    )
+                else:
+                    writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0")
+                assert await reader.read(1)
+                streams.append((reader, writer))
+            authority.revoke(crl, bad)
+            for reader, writer in streams:
+                with suppress(ConnectionResetError):
+                    await asyncio.wait_for(reader.read(), SECONDS_MAX)
+                writer.close()
+            assert (await kept.request("GET", "/version")).status == 200
+            await kept.close()
+
+    run(main())
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("fault", ["revoked", "intermediate revoked", "expired", "intermediate expired", "CA expired"])
+async def test_a_resumed_session_is_checked_like_a_full_handshake(
+    fault: str, authority: TestAuthority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def days(when: str) -> tuple[int, int]:
+        return -1, 1 if fault == when else 365
+
+    root = bare_certificate(tmp_path / "root.pem", "root", days=days("CA expired"))
+    middle = bare_certificate(tmp_path / "middle.pem", "middle", root, days=days("intermediate expired"), is_ca=True)
+    leaf = bare_certificate(tmp_path / "leaf.pem", "leaf", middle, days=days("expired"))
+    leaf.cert.write_bytes(leaf.cert.read_bytes() + middle.cert.read_bytes())
+    context = authority.context(leaf)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    crl = tmp_path / "revoked"
+    authority.revoke(crl)
+
+    def ask(port: int, session: ssl.SSLSession | None) -> tuple[bool, ssl.SSLSession | None]:
+        plain = socket.create_connection(("127.0.0.1", port), SECONDS_MAX)
+        with context.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as tls:
+            assert tls.session_reused == (session is not None)
+            with suppress(ConnectionError, ssl.SSLEOFError):
+                tls.sendall(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
+                return tls.recv(100).startswith(b"HTTP/1.1 200"), tls.session
+            return False, None
+
+    flags = {"client_crl_file": str(crl)} if "revoked" in fault else {}
+    async with secure(authority, trusted_ca_file=str(root.cert), **flags) as served:
+        _, session = await asyncio.to_thread(ask, served.port, None)
+        assert (await asyncio.to_thread(ask, served.port, session))[0]
+        if "revoked" in fault:
+            authority.revoke(crl, leaf if fault == "revoked" else middle)
+        else:
+            monkeypatch.setattr(credentials, "time", Mock(time=lambda: time.time() + 2 * 86_400))
+        assert not (await asyncio.to_thread(ask, served.port, session))[0]
+
+
 @pytest.mark.asyncio
 async def test_a_revoked_client_is_refused_by_a_node_that_had_no_list_at_its_start(tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path)
@@ -288,7 +364,6 @@ async def test_a_revoked_client_is_refused_by_a_node_that_had_no_list_at_its_sta
         certs.revoke("bad")
         assert await refusal(served, contexts["bad"]) is not None
         assert await refusal(served, contexts["good"]) is None
-        assert (await old.request("GET", "/version")).status == 200, "connections that are open stay"
         await old.close()
         (member / "clients-ca.crl").unlink()
         assert await refusal(served, contexts["bad"]) is not None, "a lost list allows nothing again"

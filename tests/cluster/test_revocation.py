@@ -1,0 +1,118 @@
+"""Revocations hold across restarts and restores, and end open connections."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import ssl
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from kvserver import limits
+from kvserver.cluster import upkeep
+from kvserver.cluster.authorities import Authorities, new_authorities
+from kvserver.cluster.home import Home
+from kvserver.server import Server
+from tests.cluster.machines import JoiningProcess, Machines, kvserver
+from tests.interop.stores import file_of, store_of
+from tests.support.waiting import SECONDS_MAX, eventually
+
+
+async def cert(machine: JoiningProcess, *words: object) -> str:
+    return await asyncio.to_thread(kvserver, "cert", *words, "--data-dir", machine.data_dir)
+
+
+async def connect(
+    port: int, folder: Path, name: str = "client", key: str = ""
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
+    """Return a connection that has been served a page, or None if it was refused."""
+    context = ssl.create_default_context(cafile=folder / "members-ca.crt")
+    context.load_cert_chain(folder / f"{name}.crt", folder / f"{key or name}.key")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    writer.write(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
+    with suppress(ConnectionError):
+        if await reader.read(1):
+            return reader, writer
+    writer.close()
+    return None
+
+
+@pytest.mark.asyncio
+async def test_a_member_that_was_down_refuses_a_revoked_client_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600)  # no periodic task may be needed
+    with Machines(tmp_path, 1, start=False) as machines:
+        voter, spare, shop = machines["m1"], machines.add("spare"), tmp_path / "shop"
+        async with AsyncExitStack() as running:
+            await running.enter_async_context(Server(voter.config()))
+            await cert(voter, "client", "shop", "--out", shop)
+            async with Server(spare.config()):
+                pass
+            connection = await connect(voter.port, shop)
+            assert connection
+            assert (await cert(voter, "revoke", "shop")).startswith("All certificates of shop (1)")
+            assert not await connect(voter.port, shop)
+            with suppress(ConnectionError):
+                await asyncio.wait_for(connection[0].read(), SECONDS_MAX)
+            connection[1].close()
+            async with Server(spare.config()):
+                assert not await connect(spare.port, shop)
+        (voter.home / "clients-ca.crl").unlink()  # as after a crash between the commit and this file's write
+        async with Server(voter.config()):
+            assert not await connect(voter.port, shop)
+            assert (await cert(voter, "list")).splitlines()[-1].split()[::2] == ["clients/shop", "revoked"]
+
+
+def test_replaying_an_older_list_does_not_shorten_the_file(tmp_path: Path) -> None:
+    home, files = Home(tmp_path), new_authorities(1)
+    home.create()
+    older, newer = Authorities(files).revoke([1]), Authorities(files).revoke([1, 2])
+    for applied, stored in ((older, older), (newer, newer), (older, newer)):
+        upkeep.Upkeep.store_revocations(Mock(home=home, ledger=Mock(authorities=applied.copy)))
+        assert home.read(*stored) == stored
+
+
+@pytest.mark.asyncio
+async def test_a_restored_cluster_revokes_renewals_that_it_never_saw(tmp_path: Path) -> None:
+    saved, lost, backup = tmp_path / "saved", tmp_path / "lost", tmp_path / "backup.db"
+    backup.write_bytes(file_of(store_of([("put", b"k", b"v")])))
+    with Machines(tmp_path, 1, start=False) as machines:
+        machine = machines["m1"]
+
+        async def is_listed() -> bool:
+            return "members/m1" in await cert(machine, "list")
+
+        async with Server(machine.config()) as server:
+            await eventually(is_listed)
+            await cert(machine, "save", saved)
+            listed = await cert(machine, "list")
+            config = server.config
+        home = Home(machine.data_dir)
+        home.load()
+        before = home.read("admin.crt")
+        (machine.home / "console.crt").unlink()  # makes a renewal due
+        upkeep.renew_alone(config, home)
+        assert home.read("admin.crt") != before
+        shutil.copytree(machine.home, lost)
+        shutil.rmtree(machine.data_dir)
+        kvserver("restore", backup, "--authorities", saved, "--data-dir", machine.data_dir)
+        machine.name = "new"
+        async with Server(machine.config()):
+            dates = [line.split()[:2] for line in (await cert(machine, "list")).splitlines()]
+            assert all(line.split()[:2] in dates for line in listed.splitlines())
+            peer = await connect(machine.port + 1, lost, "member")
+            assert peer
+            assert "may be unknown to it" in await cert(machine, "revoke", "m1")
+            assert not await connect(machine.port, lost, "admin")
+            assert not await connect(machine.port, lost, "console", "admin")
+            assert not await connect(machine.port + 1, lost, "member")
+            with suppress(ConnectionError):
+                await asyncio.wait_for(peer[0].read(), SECONDS_MAX)
+            peer[1].close()
+            own = await connect(machine.port, machine.home, "admin")
+            assert own
+            own[1].close()
