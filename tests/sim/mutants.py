@@ -7,7 +7,7 @@ the bug is about, as a tester would who suspects it; ``seeds`` says within how m
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any
@@ -108,7 +108,14 @@ class Mutant:
 
 
 def _raft(name: str) -> Callable[[], AbstractContextManager[object]]:
-    return lambda: mock.patch.object(assembly, "RawNode", RAFT_MUTANTS[name])
+    @contextlib.contextmanager
+    def change() -> Iterator[None]:
+        # What the others report as committed is a second check of votes, and would hide a bug in the first.
+        without_reports = _replaced(RawNode, "check_acknowledged", _ignoring(committed=(0, 0)))
+        with without_reports(), mock.patch.object(assembly, "RawNode", RAFT_MUTANTS[name]):
+            yield
+
+    return change
 
 
 def _replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Callable[[], AbstractContextManager[object]]:
@@ -221,7 +228,7 @@ def _refused_at_once(admit: Any) -> Any:
     return change
 
 
-def _ignoring(**blank: int) -> Callable[[Any], Any]:
+def _ignoring(**blank: object) -> Callable[[Any], Any]:
     return lambda check: lambda self, witness, known: check(self, witness, known._replace(**blank))
 
 
