@@ -109,7 +109,9 @@ def two_members_with_one_name(reader: Reader) -> None:
     command = "env $(cat /etc/kvserver.env) ETCD_NAME=node1 ETCD_DATA_DIR=twin kvserver"
     member = reader.site["node2"]
     member.run("systemctl stop kvserver")
-    look_up(member.attempt(command).stdout, "--initial-advertise-peer-urls", "two-members-with-one-name")
+    look_up(
+        member.attempt(command).stdout, "but missing from --initial-advertise-peer-urls", "two-members-with-one-name"
+    )
     member.run("systemctl start kvserver")
 
 
