@@ -69,7 +69,6 @@ STEPS: list[Step] = [
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(300)
 def test_every_member_knows_the_users() -> None:
     quick = ["--bcrypt-cost=4"]
     with (

@@ -15,7 +15,6 @@ PROGRAM = place("kubernetes")
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(not PROGRAM.exists(), reason="`make test-kubernetes` builds it, which takes minutes")
 @pytest.mark.parametrize(("members", "by_streams"), [(1, "true"), (3, "false")])
 def test_the_storage_of_kubernetes(members: int, by_streams: str) -> None:

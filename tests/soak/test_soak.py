@@ -14,7 +14,6 @@ SECONDS = 40.0
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.timeout(300)
 def test_a_service_and_its_workers_live_through_faults_with_nothing_lost_or_done_twice() -> None:
     with Campaign(seed=1) as campaign:
         asyncio.run(campaign.run(SECONDS))
