@@ -253,7 +253,10 @@ class Backlog:
 
     def take(self) -> Message | None:
         """Return the next message to handle, None when there is none or the shard has to wait."""
-        while not self._free and self._read and self._may_go_on():
+        while not self._free and self._read:
+            self._forget_before(self._read[0][0].offset)  # first, or a deleted message could count against SPAN_MAX
+            if not self._may_go_on():
+                break
             self._admit(self._read.popleft())
         if self._alone != self._alone_stored:
             return None
@@ -303,7 +306,6 @@ class Backlog:
         self._read_count -= len(messages)
         self._read_bytes -= sum(len(message.value) for message in messages)
         offset = messages[0].offset
-        self._forget_before(offset)
         if self._unread and self._unread[0] == offset:
             self._unread.popleft()
         elif offset <= self._known_through:

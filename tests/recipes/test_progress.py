@@ -137,6 +137,18 @@ def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
     assert many.take() is None
 
 
+def test_a_shard_does_not_wait_for_a_deleted_message_from_before_a_restore() -> None:
+    old, new = message(5, key=1), message(10**15, key=2)
+    group = Group([[old]])
+    assert group.take() == old
+    group.store(owner=0)
+    group.revisions = [[new]]  # retention has deleted the unfinished message
+    group.join()
+    assert group.take() == new
+    group.store()
+    assert ShardProgress.decode(group.record).left == [new.offset]
+
+
 def test_a_shard_waits_when_everything_fails() -> None:
     group = Group([[message(offset, key=offset)] for offset in range(1, 1000)])
     failed = []
