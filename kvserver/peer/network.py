@@ -323,10 +323,9 @@ class Network:
         return Verdict.ADMIT if outgoing is None else outgoing.incumbent.judge(process_id, self._clock.monotonic())
 
     def _admit(self, caller: Caller) -> None:
-        """Check that this member was not rolled back, and that the caller is no clone."""
+        """Check that the caller is no clone, and that this member was not rolled back."""
         assert self._receiver is not None
         member_id = caller.member_id
-        self._receiver.check_acknowledged(member_id, caller.acknowledged)
         verdict = self._judge(member_id, caller.process_id)
         if verdict is Verdict.RETRY:
             raise RefusedError(RETRY, f"still connected to another process of member {member_id:x}")
@@ -336,6 +335,8 @@ class Network:
                 f"two members run with the ID {member_id:x}: the data directory was cloned, and the one at "
                 f"{self._outgoing[member_id].url} remains the member",
             )
+        # Last: what a clone has witnessed may be true only of a clone of this member.
+        self._receiver.check_acknowledged(member_id, caller.acknowledged)
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:
         assert self._identity is not None

@@ -69,6 +69,7 @@ async def test_a_clone_is_fenced_and_never_displaces_the_original() -> None:
         with pytest.raises(UnreachableError, match="still connected to another process"):
             await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 2, (), "other").headers(1), one.credentials)
         clone = Member(2)
+        clone.witnessed[1] = Acknowledged(9, True, 99)  # of a clone of member 1, if the whole cluster was copied
         clone.start(one)
         try:
             await eventually(lambda: clone.fenced)
@@ -76,6 +77,7 @@ async def test_a_clone_is_fenced_and_never_displaces_the_original() -> None:
             await clone.network.stop()
         assert f"the one at {two.url} remains the member" in clone.fenced[0]
         assert not two.fenced
+        assert one.checked == {2: Acknowledged()}
         assert two.network.samples()["etcd_network_disconnected_peers_total"] == {("2", "1"): 0}
         two.network.send([append(two, one, 1, b"original")])
         await eventually(lambda: one.messages)
