@@ -534,7 +534,7 @@ class Raft:
             return
         if self.config.pre_vote and not transfer:
             self._become_pre_candidate()
-            self._record_vote(self.id, granted=True)  # a pre-vote promises nothing: no need to wait for the disk
+            self._record_own_vote()  # a pre-vote promises nothing: no need to wait for the disk
             if self.role is Role.PRE_CANDIDATE:
                 self._ask_for_pre_votes()
         else:
@@ -566,7 +566,11 @@ class Raft:
     def _own_vote_is_durable(self) -> None:
         """Count the candidate's own vote, now that it cannot be forgotten."""
         if self.role is Role.CANDIDATE:
-            self._record_vote(self.id, granted=True)
+            self._record_own_vote()
+
+    def _record_own_vote(self) -> None:
+        """Judge this member like any other candidate; see :meth:`check_acknowledged`."""
+        self._record_vote(self.id, granted=(self.log.last_term, self.log.last) >= self._committed_elsewhere)
 
     def _on_vote(self, message: Message) -> None:
         candidate = message.from_id

@@ -202,7 +202,8 @@ class RawNode(Raft):
         if entries:
             ready.entries = entries
         promised = recorded.term != self.term or recorded.vote != self.vote
-        if promised or (self._commit_due and recorded.commit != log.commit):
+        # With a snapshot too: the log before it is deleted, and may hold the last hard state.
+        if promised or ready.snapshot is not None or (self._commit_due and recorded.commit != log.commit):
             ready.hard_state = self._recorded = HardState(self.term, self.vote, log.commit)
         self._commit_due = False
         if self._after_persist:

@@ -108,3 +108,23 @@ def test_a_restarted_witness_still_protects_what_it_has_committed(log_term: int,
     ready = restored.ready()
     assert ready is not None
     assert [response.reject for response in ready.messages_after_persist] == [is_refused]
+
+
+@pytest.mark.parametrize(("terms", "is_elected"), [((1,), False), ((1, 3), True)])
+def test_a_candidate_that_lacks_a_committed_entry_does_not_count_its_own_vote(
+    terms: tuple[int, ...], is_elected: bool
+) -> None:
+    witness, candidate = member(1, HardState(3, 1, commit=2), 1, 3), member(2, HardState(3), *terms)
+    candidate.check_acknowledged(1, witness.acknowledged_by(2))
+    candidate.campaign()
+    settle(candidate)
+    candidate.step(Message(MessageType.VOTE_RESPONSE, 2, 3, 4))  # of a member that lags and cannot reach the witness
+    assert candidate.is_leader == is_elected
+
+
+def test_term_and_vote_are_written_again_with_a_snapshot_because_the_log_before_it_is_deleted() -> None:
+    follower = member(2, HardState(3, 1), 1)
+    follower.step(Message(MessageType.SNAPSHOT, 2, 1, 3, snapshot=Snapshot(9, 3, ConfState(voters=(1, 2, 3)))))
+    ready = follower.ready()
+    assert ready is not None
+    assert ready.hard_state == HardState(3, 1, 9)
