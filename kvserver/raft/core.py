@@ -570,7 +570,11 @@ class Raft:
 
     def _record_own_vote(self) -> None:
         """Judge this member like any other candidate; see :meth:`check_acknowledged`."""
-        self._record_vote(self.id, granted=(self.log.last_term, self.log.last) >= self._committed_elsewhere)
+        term, index = self._committed_elsewhere
+        has_committed = (self.log.last_term, self.log.last) >= (term, index)
+        if not has_committed:
+            self._logger.info("%x cannot lead: it lacks entry %d, which another member has committed", self.id, index)
+        self._record_vote(self.id, granted=has_committed)
 
     def _on_vote(self, message: Message) -> None:
         candidate = message.from_id
