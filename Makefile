@@ -72,7 +72,7 @@ test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget una
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
 	$(BIN)/python -m tests.foreign.build kubernetes
-	$(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
+	TESTS_KUBERNETES=1 $(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
 
 test-stateful-set: $(VENV)/.dev ## the guide for Kubernetes on a real node; needs root, Debian 12, micromamba, cgroup v1
 	$(BIN)/python -m tests.foreign.stateful_set

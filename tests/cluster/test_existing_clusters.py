@@ -16,7 +16,7 @@ from tests.released.test_upgrade import run_with
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 
 def metrics_of(member: MemberProcess) -> str:

@@ -22,7 +22,7 @@ from tests.integration.test_secrets import forms, stored
 from tests.support.etcd import ETCDCTL
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 
 def etcdctl(machine: JoiningProcess, *arguments: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,7 +16,7 @@ PROGRAM = place("kubernetes")
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not PROGRAM.exists(), reason="`make test-kubernetes` builds it, which takes minutes")
+@pytest.mark.skipif(not os.environ.get("TESTS_KUBERNETES"), reason="make test-kubernetes")
 @pytest.mark.parametrize(("members", "by_streams"), [(1, "true"), (3, "false")])
 def test_the_storage_of_kubernetes(members: int, by_streams: str) -> None:
     if newest() == OLD:

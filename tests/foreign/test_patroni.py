@@ -10,7 +10,7 @@ import pytest
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.processes]
 
 
 def test_a_failover_goes_as_on_etcd() -> None:

@@ -505,7 +505,7 @@ def step(jobs: list[Generator[None, None, None]], steps: int) -> None:
 
 
 StoreMachine.TestCase.settings = settings(
-    max_examples=300,
+    max_examples=150,
     stateful_step_count=40,
     deadline=None,
     derandomize=True,

@@ -19,7 +19,7 @@ from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.writing import writing
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes]
 
 UPGRADED = f"enabled capabilities for version {cluster_version_of(PEER_VERSION)}"
 

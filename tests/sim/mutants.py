@@ -274,10 +274,10 @@ MUTANTS = [
             "does not keep its vote": CRASHES,
             "counts itself before its entries are durable": CALM,
             "acknowledges appends before they are durable": CALM,
-            "votes for a candidate whatever its log": SPLITS,
             "answers reads without confirming its leadership": DEPOSED,
         }.items()
     ),
+    Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=4),
     Mutant(
         "takes any answer for the confirmation of a read", _replaced(LinearizableReads, "confirm", _any_answer), SPLITS
     ),
@@ -300,9 +300,9 @@ MUTANTS = [
         _replaced(Users, "_judge", _told_as_it_is),
         GUARDED,
         seeds=300,
-        first=86,
+        first=115,
     ),
-    Mutant("refuses by rights of the past", _replaced(Users, "admit", _refused_at_once), GUARDED),
+    Mutant("refuses by rights of the past", _replaced(Users, "admit", _refused_at_once), GUARDED, first=11),
     Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
     Mutant("overlooks that it lost entries", _replaced(RawNode, "check_acknowledged", _ignoring(log_index=0)), COPIED),
     Mutant(

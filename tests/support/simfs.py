@@ -434,7 +434,8 @@ class SimFile:
             (max(start, offset), min(start + BLOCK_BYTES, len(content)))
             for start in range(offset - offset % BLOCK_BYTES, len(content), BLOCK_BYTES)
         )
-        return [(start, end) for start, end in blocks if content.count(0, start, end) < end - start]
+        zeros = bytes(BLOCK_BYTES)
+        return [(start, end) for start, end in blocks if not zeros.startswith(content[start:end])]
 
     def pwritev(self, buffers: Sequence[bytes | memoryview], offset: int, *, durable: bool = False) -> int:
         fs = self._fs
