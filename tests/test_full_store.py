@@ -106,6 +106,7 @@ async def test_one_runaway_producer_stops_nobody_who_coordinates(tmp_path: Path,
 
 
 @pytest.mark.parametrize("recipe", [Queue, Work])
+@pytest.mark.slow
 async def test_workers_drain_a_full_store_and_the_alarm_clears(tmp_path: Path, recipe: type) -> None:
     async with small_store(tmp_path, 500_000) as (server, kv):
         jobs = recipe(kv, "mail")

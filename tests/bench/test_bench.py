@@ -173,6 +173,7 @@ def test_a_round_that_fails_costs_the_others_nothing(
     assert "refusing, round 1, etcd: refused" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_generators_run_against_a_node() -> None:
     with NodeProcess() as node:
         done = load.generator(load.generator_command(node.endpoint, "load", keys=300, value_bytes=64))

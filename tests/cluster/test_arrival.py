@@ -194,6 +194,7 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_founder_serves_only_when_its_cluster_heals_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

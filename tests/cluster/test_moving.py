@@ -28,6 +28,7 @@ def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
     return {one.member_id: (one.name, one.peer_urls, one.is_learner) for one in listed}
 
 
+@pytest.mark.slow
 async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

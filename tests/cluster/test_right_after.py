@@ -65,6 +65,7 @@ async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> N
             await eventually(lambda: all(Home(spare.data_dir).has_keys() for spare in spares))
 
 
+@pytest.mark.slow
 async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +113,7 @@ async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_
             assert "does not count" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader(tmp_path: Path) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with serving(machines) as servers:
@@ -119,6 +121,7 @@ async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader
             assert "members-ca.crt" in (await command(machines["m1"], "save authorities"))["files"]
 
 
+@pytest.mark.slow
 async def test_removed_machines_find_a_cluster_that_has_no_member_in_their_list(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         listed, others = machines["m1"], [machines.add("a1"), machines.add("a2")]

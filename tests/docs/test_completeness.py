@@ -21,11 +21,13 @@ def test_the_reference_has_every_public_name(package: str) -> None:
     assert not missing, "add them to docs/reference"
 
 
+@pytest.mark.slow
 def test_troubleshooting_explains_every_message() -> None:
     missing = unexplained()
     assert not missing, "quote them in docs/troubleshooting.md:\n" + "\n".join(missing)
 
 
+@pytest.mark.slow
 def test_troubleshooting_quotes_only_what_is_said() -> None:
     assert not outdated()
 

@@ -48,6 +48,7 @@ def test_a_member_that_makes_a_known_mistake_is_found_out(bug: Bug) -> None:
 
 @pytest.mark.parametrize("outcome", ["lost", "cached", "durable"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
+@pytest.mark.slow
 def test_the_nth_operation_of_the_disk_fails_for_many_n(
     error: int, outcome: Literal["lost", "cached", "durable"]
 ) -> None:
@@ -77,6 +78,7 @@ def test_the_nth_operation_of_the_disk_fails_for_many_n(
 
 
 @pytest.mark.parametrize("loss", Loss)
+@pytest.mark.slow
 def test_one_disk_lives_through_many_power_losses_also_while_it_recovers(loss: Loss) -> None:
     for seed in range(6):
         rng = Random(seed)

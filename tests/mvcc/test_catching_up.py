@@ -199,6 +199,7 @@ def _without_previous(event: Event) -> Event:
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.slow
 def test_random_interleavings(seed: int) -> None:
     world = World(seed)
     often = [world.write, world.step, world.step, world.step, world.watch]

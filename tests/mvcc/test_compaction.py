@@ -103,6 +103,7 @@ def test_removal_is_sliced(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(revisions(store)) == 7
 
 
+@pytest.mark.slow
 def test_work_is_in_proportion_to_a_txn_that_deleted_very_many_keys() -> None:
     """Twice as many keys once took four times as long: these would take longer than a test may."""
     store = Store()
@@ -161,6 +162,7 @@ def test_put_and_delete_of_one_key_in_one_txn() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_a_snapshot_between_any_two_steps_has_what_the_store_has(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A member starts from such a snapshot; if a deleted key came back there, the members would differ for ever."""
     rng = Random(seed)

@@ -77,6 +77,7 @@ def changes(store, rng):
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_reads_equal_the_plain_walk_beside_sliced_txns_and_compactions(seed, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(store_module, "SLICE_KEYS", [2, 5, 64][seed % 3])
@@ -135,6 +136,7 @@ def folders(keys):
         (b"k/", b"k0", RangeOptions(limit=3, max_mod_revision=4), 3),
     ],
 )
+@pytest.mark.slow
 def test_ten_times_the_keys_take_no_more_work(start, end, options, returned):
     small, large = folders(1_000), folders(10_000)
     work = calls_of(lambda: small.range(start, end, options))

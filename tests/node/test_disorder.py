@@ -64,6 +64,7 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_nothing_answered_is_lost_and_nothing_is_done_twice(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RAFT_LOG_SLACK_ENTRIES", 5)  # so that who lags needs a snapshot
     # Deletions take many steps, and so does loading a state: much happens between them.

@@ -51,6 +51,7 @@ def test_what_arrives_while_a_write_is_outstanding_goes_into_the_next_one() -> N
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_answers_come_in_order_each_once_and_only_for_what_is_durable(seed: int) -> None:
     rng = Random(seed)
     shell = Shell(snapshot_count=30)

@@ -120,6 +120,7 @@ class Campaign:
 
 
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.slow
 def test_members_come_and_go_while_others_fail(seed: int) -> None:
     campaign = Campaign(seed)
     for number in range(STEPS):
@@ -127,6 +128,7 @@ def test_members_come_and_go_while_others_fail(seed: int) -> None:
     campaign.finish()
 
 
+@pytest.mark.slow
 def test_the_campaign_does_what_it_is_for() -> None:
     """All kinds of changes succeed in it, and writes too."""
     kinds = set()

@@ -186,6 +186,7 @@ GROWS = put_op(b"new", VALUE)
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_full_store_admits_what_keeps_applications_alive(message: Message, admitted: bool) -> None:
     shell = member()
     assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=600))

@@ -227,6 +227,7 @@ def test_a_revived_message_that_kills_is_put_aside_again_and_nothing_else_is_sus
 
 
 @pytest.mark.parametrize("seed", range(60))
+@pytest.mark.slow
 def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(seed: int) -> None:
     rng = random.Random(seed)
     offset = 0

@@ -158,6 +158,7 @@ async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:

@@ -414,6 +414,7 @@ class LogAndList(RuleBasedStateMachine):
         assert read(image) == [item for _, item in self.written]
 
 
+@pytest.mark.slow
 def test_the_log_equals_a_list_of_records() -> None:
     run_state_machine_as_test(LogAndList, settings=settings(max_examples=60, stateful_step_count=25, deadline=None))
 

@@ -47,6 +47,7 @@ def flipped(content: bytes, byte: int, mask: int) -> bytes:
     return content[:byte] + bytes([content[byte] ^ mask]) + content[byte + 1 :]
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_anywhere_is_refused_or_lies_in_the_unwritten_tail() -> None:
     """Within what was acknowledged every flip is refused; behind it, it is cut off or refused. Never another record."""
     rng = Random(31)

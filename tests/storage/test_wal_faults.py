@@ -63,6 +63,7 @@ def check_restart(fs: SimFileSystem, acknowledged: list[Item], under_way: list[I
 @pytest.mark.parametrize("outcome", ["lost", "cached", "durable"])
 @pytest.mark.parametrize("sticky", [False, True], ids=["once", "from then on"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
+@pytest.mark.slow
 def test_the_nth_operation_fails(
     error: int, sticky: bool, outcome: Literal["lost", "cached", "durable"], power: str
 ) -> None:

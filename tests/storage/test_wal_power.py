@@ -67,6 +67,7 @@ def test_a_crash_while_creating_leaves_no_log_or_an_empty_one() -> None:
 
 
 @pytest.mark.parametrize("loss", Loss)
+@pytest.mark.slow
 def test_crashes_at_random_operations_even_within_recoveries(loss: Loss) -> None:
     """One disk lives through many power losses, some of them while it recovers from the one before."""
     for seed in range(12):

@@ -60,7 +60,9 @@ async def test_pages_say_at_once_that_the_cluster_is_away(kv: Client, endpoint: 
         await visitors.close()
 
 
-async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable() -> None:
+async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=30), Options(port=0)) as console:
         assert "unreachable" not in await Person(console.url).get("/")
         host, port = urlsplit(console.url).netloc.split(":")
@@ -69,6 +71,7 @@ async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable
             writer.write(f"GET /events?view=:/ HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode())
             async with asyncio.timeout(60):
                 await reader.readuntil(b"Response time")
+                monkeypatch.setattr("recipes.console.monitor.ANSWER_SECONDS_MAX", 0.2)
                 await asyncio.to_thread(node.stop)
                 await reader.readuntil(b"<h1>The cluster is unreachable</h1>")
                 assert b"Response time" not in await reader.readline()

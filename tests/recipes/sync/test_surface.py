@@ -79,6 +79,7 @@ def test_no_any_on_the_surface() -> None:
         assert "Any" not in "\n".join(public)
 
 
+@pytest.mark.slow
 def test_the_faces_are_up_to_date(tmp_path: Path) -> None:
     fresh = formatted(write_all(), tmp_path)
     stale = [name for name, text in fresh.items() if TARGET.joinpath(name).read_text() != text]
