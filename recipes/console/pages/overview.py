@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Sequence
 
@@ -22,6 +23,19 @@ CONCERNS_MAX = 50
 
 async def show(visit: Visit) -> Page:
     """Show what needs attention, what applications keep, the members, and the last ten minutes."""
+    reading = asyncio.create_task(_read(visit))
+    outage = asyncio.create_task(visit.monitor.silence.wait())
+    try:
+        await asyncio.wait((reading, outage), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        reading.cancel()
+        outage.cancel()
+        await asyncio.wait((reading, outage))
+    # A read that began just before an outage would wait for its deadline; the next one asks the cluster nothing.
+    return await _read(visit) if reading.cancelled() else reading.result()
+
+
+async def _read(visit: Visit) -> Page:
     monitor = visit.monitor
     monitor.check()
     readings = await monitor.with_upkeep()

@@ -63,7 +63,7 @@ async def test_pages_say_at_once_that_the_cluster_is_away(kv: Client, endpoint: 
 async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=30), Options(port=0)) as console:
+    async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=600), Options(port=0)) as console:
         assert "unreachable" not in await Person(console.url).get("/")
         host, port = urlsplit(console.url).netloc.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
