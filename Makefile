@@ -28,7 +28,8 @@ demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real p
 
 PYTEST := $(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
-	$(patsubst %,tests/recipes/test_%.py,config election lock registry semaphore session topic work)
+	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \
+	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)
 
 test: test-old-etcd ## run the test suite
 	$(PYTEST)
@@ -62,12 +63,12 @@ DURATION ?= 1800
 SERVER ?= kvserver
 
 test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults: make test-chaos DURATION=300 SEED=7 SERVER=etcd
-	$(BIN)/python -m tests.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.campaigns.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
 
 BUDGET_MIB ?= 16
 
 test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
-	$(BIN)/python -m tests.storage_soak --budget-mib $(BUDGET_MIB)
+	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
 
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
@@ -119,13 +120,13 @@ bench: bench-recipes bench-dns ## those, and the node beside genuine etcd on thi
 SEEDS ?= 200
 
 sim: $(VENV)/.dev ## whole clusters through simulated storms: make sim SEEDS=1000
-	$(BIN)/python -m tests.sim --seeds $(SEEDS)
+	$(BIN)/python -m tests.campaigns.sim --seeds $(SEEDS)
 
 proto: $(VENV)/.dev ## regenerate kvserver/proto from the .proto files
 	$(BIN)/python -m kvserver.proto.generate
 
 proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
-	$(BIN)/python -m recipes.sync.generator
+	$(BIN)/python -m tests.codegen
 
 faces: proxies  # its released name
 

@@ -2,4 +2,8 @@
 
 from __future__ import annotations
 
+from kvserver._moved_modules import MOVED, MovedModuleFinder
+
 __version__ = "0.4.0.dev0"
+
+MovedModuleFinder(MOVED).install()

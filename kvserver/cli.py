@@ -24,15 +24,15 @@ from dataclasses import fields
 from typing import TYPE_CHECKING
 
 from kvserver.config import IGNORED, Config, Flag, UsageError
+from kvserver.config.flag_parsing import LOG_STREAMS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
-from kvserver.flags import LOG_STREAMS
-from kvserver.processes import on_stop_signals, run_server_loop
-from kvserver.runtime import platform_notices, spare_what_is_loaded
-from kvserver.supervisor import tell_ready
+from kvserver.system.processes import on_stop_signals, run_server_loop
+from kvserver.system.runtime import platform_notices, spare_what_is_loaded
+from kvserver.system.sd_notify import tell_ready
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
-    from kvserver.console import ConsoleProcess
+    from kvserver.commands.console import ConsoleProcess
 
 log = logging.getLogger(__name__)
 
@@ -284,7 +284,7 @@ async def serve(config: Config) -> signal.Signals | None:
         spare_what_is_loaded()
         tell_ready()
         if config.console:
-            from kvserver.console import console_of
+            from kvserver.commands.console import console_of
 
             try:
                 console = console_of(server.config, server.client_urls)
@@ -349,11 +349,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         return run_command(arguments)
     if arguments[:1] == ["cert"]:
-        from kvserver.certificates import main as run_cert
+        from kvserver.commands.cert import main as run_cert
 
         return run_cert(arguments[1:])
     if arguments[:1] == ["systemd-unit"]:
-        from kvserver.systemd import main as print_unit
+        from kvserver.commands.systemd_unit import main as print_unit
 
         return print_unit(arguments[1:])
     flags = {word.lstrip("-") for word in arguments if word.startswith("-")}

@@ -30,10 +30,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from kvserver import limits
-from kvserver.console import ConsoleProcess
+from kvserver.commands.console import ConsoleProcess
 from kvserver.errors import StartupError
-from kvserver.processes import child_options, on_stop_signals, terminate
 from kvserver.security.settings import client_environment
+from kvserver.system.processes import child_options, on_stop_signals, terminate
 
 _COLOURS = (36, 33, 32, 35, 34, 31, 96)
 _READY = b"ready to serve client requests"

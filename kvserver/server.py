@@ -22,15 +22,14 @@ from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.api import build_methods
+from kvserver.api.call_metrics import CallTimes
 from kvserver.api.calls import VERSION
-from kvserver.api.signed_tokens import SignedTokens
-from kvserver.api.times import time_methods
-from kvserver.api.timing import CallTimes
+from kvserver.api.jwt_tokens import SignedTokens
+from kvserver.api.revision_times import time_methods
 from kvserver.config import STREAMS_UNLIMITED, Config
-from kvserver.config.joining import CLUSTER_FOLDER
-from kvserver.duties import begin_duty
+from kvserver.config.flag_parsing import address_of
+from kvserver.config.join_flags import CLUSTER_FOLDER
 from kvserver.errors import MemberFencedError, MemberRemovedError, StartupError
-from kvserver.flags import address_of
 from kvserver.metrics import Metrics
 from kvserver.node.core import leader_calls
 from kvserver.node.corruption import CorruptionChecks
@@ -40,21 +39,22 @@ from kvserver.node.shell.crash_points import CrashPoints
 from kvserver.node.shell.monitor import Monitor, node_samples
 from kvserver.node.shell.runner import Runner
 from kvserver.node.shell.slow_requests import SlowRequests
-from kvserver.node.start import founding
+from kvserver.node.start import bootstrap
 from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
-from kvserver.node.start.founding import ClusterView, encode_members, is_expected
+from kvserver.node.start.bootstrap import ClusterView, encode_members, is_expected
 from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
-from kvserver.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.storage import FileSystem, OsFileSystem
+from kvserver.system.background_tasks import begin_duty
+from kvserver.system.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.web import WebServer
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import GrpcServer
 
 if TYPE_CHECKING:
-    from kvserver.cluster.attendant import Attendant
+    from kvserver.cluster.manager import Attendant
 
 log = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ class Server:
     async def _start_member(self, *, was_removed: bool) -> None:
         try:
             if self.config.backup_dir:
-                from kvserver.backups import check_directory
+                from kvserver.node.scheduled_backups import check_directory
 
                 await asyncio.to_thread(check_directory, Path(self.config.backup_dir))
             signed_tokens = SignedTokens.configured(self.config.auth_token)
@@ -238,7 +238,7 @@ class Server:
             comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
             self._checking = begin_duty(comparing, "compares the members' data")
             if config.backup_dir:
-                from kvserver.backups import Backups
+                from kvserver.node.scheduled_backups import Backups
 
                 backups = Backups(
                     Path(config.backup_dir),
@@ -261,7 +261,7 @@ class Server:
         self._is_serving = True
         log.info("ready to serve client requests")
 
-    async def _take_place(self, credentials: Credentials, identity: founding.Identity | None) -> Config:
+    async def _take_place(self, credentials: Credentials, identity: bootstrap.Identity | None) -> Config:
         """Find out who this member is, take its peer ports and open its data directory.
 
         The others are asked before anything listens here, or members that begin together would wait for each other.
@@ -386,7 +386,7 @@ class Server:
     # -- inside ---------------------------------------------------------------------------------------------------
 
     def _load_attendant(self) -> Attendant:
-        from kvserver.cluster.attendant import Attendant  # most nodes have no token, and start sooner without it
+        from kvserver.cluster.manager import Attendant  # most nodes have no token, and start sooner without it
 
         self._attendant = Attendant(self._given, self._clock, self._rng)
         return self._attendant

@@ -15,11 +15,26 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from kvserver._moved_modules import MovedModuleFinder
+from recipes._base.moved_modules import MOVED
+
 if TYPE_CHECKING:
+    from recipes._base.instance import Instance, Status
     from recipes._base.lifecycle import Openable, Reader
-    from recipes._parts.holding import Held
-    from recipes.acquirable import Acquirable
-    from recipes.balancing import (
+    from recipes.client.client import Client
+    from recipes.client.lease_clock import SessionState
+    from recipes.client.session import Session
+    from recipes.client.tls import Tls
+    from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
+    from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
+    from recipes.client.watcher import Watcher
+    from recipes.config.hot_config import HotConfig
+    from recipes.config.records import Action, Audience, ConfigVersion, StagedRelease
+    from recipes.config.reports import ConfigRefusal
+    from recipes.config.schema import SchemaReport
+    from recipes.config.store import ConfigStore
+    from recipes.discovery.discovery import Discovery, InstanceChange
+    from recipes.discovery.load_balancing import (
         Ejection,
         LeastOutstanding,
         Outliers,
@@ -30,24 +45,8 @@ if TYPE_CHECKING:
         WeightedRandom,
         ZoneFirst,
     )
-    from recipes.barrier import Barrier
-    from recipes.cache import Cache, CacheChange, CacheView, Changes
-    from recipes.client.client import Client
-    from recipes.client.clock import SessionState
-    from recipes.client.tls import Tls
-    from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
-    from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
-    from recipes.client.watcher import Watcher
-    from recipes.config.hot import HotConfig
-    from recipes.config.records import Action, Audience, ConfigVersion, StagedRelease
-    from recipes.config.reports import ConfigRefusal
-    from recipes.config.schema import SchemaReport
-    from recipes.config.store import ConfigStore
-    from recipes.counter import Counter
-    from recipes.cron import Cron, Fire
-    from recipes.discovery import Discovery, InstanceChange
-    from recipes.doublebarrier import DoubleBarrier, Participation
-    from recipes.election import Election, Leader, Leadership
+    from recipes.discovery.registration import Registration, RegistrationState
+    from recipes.discovery.registry import Registry
     from recipes.errors import (
         AcquireTimeoutError,
         AcquireUnavailableError,
@@ -74,29 +73,33 @@ if TYPE_CHECKING:
         UnfinishedError,
         WaitTimeoutError,
     )
-    from recipes.group import Group, GroupView, Member, MemberChange, MemberChanges, Membership
-    from recipes.groupsubscriber import Delivery, GroupSubscriber
-    from recipes.groupsubscriber.deadletters import DeadLetter
-    from recipes.idsequence import IdSequence
-    from recipes.instance import Instance, Status
-    from recipes.latch import CountDownLatch
-    from recipes.lock import HeldLock, Lock
-    from recipes.multilock import HeldLocks, MultiLock
-    from recipes.once import Once
-    from recipes.partitioner import Partition, Partitioner
-    from recipes.queue import Queue, QueueStats
-    from recipes.queue.consumer import Consumer
-    from recipes.queue.job import Job, QueueItem
-    from recipes.ratelimiter import RateLimiter
-    from recipes.registration import Registration, RegistrationState
-    from recipes.registry import Registry
-    from recipes.rwlock import ReadWriteSide, RWLock
-    from recipes.semaphore import HeldPermit, Semaphore
-    from recipes.session import Session
-    from recipes.stm import STM, Transaction
-    from recipes.subscriber import Message, Resync, Subscriber
-    from recipes.topic import Topic
-    from recipes.work import Progress, Work, Worker, WorkJob, WorkView
+    from recipes.jobs.cron.cron import Cron, Fire
+    from recipes.jobs.once.once import Once
+    from recipes.jobs.queue.consumer import Consumer
+    from recipes.jobs.queue.job import Job, QueueItem
+    from recipes.jobs.queue.queue import Queue, QueueStats
+    from recipes.jobs.work.work import Progress, Work, Worker, WorkJob, WorkView
+    from recipes.locks.acquirable import Acquirable
+    from recipes.locks.election import Election, Leader, Leadership
+    from recipes.locks.fencing import Held
+    from recipes.locks.lock import HeldLock, Lock
+    from recipes.locks.multilock import HeldLocks, MultiLock
+    from recipes.locks.rwlock import ReadWriteSide, RWLock
+    from recipes.locks.semaphore import HeldPermit, Semaphore
+    from recipes.primitives.barrier import Barrier
+    from recipes.primitives.cache import Cache, CacheChange, CacheView, Changes
+    from recipes.primitives.counter import Counter
+    from recipes.primitives.double_barrier import DoubleBarrier, Participation
+    from recipes.primitives.group import Group, GroupView, Member, MemberChange, MemberChanges, Membership
+    from recipes.primitives.id_sequence import IdSequence
+    from recipes.primitives.latch import CountDownLatch
+    from recipes.primitives.partitioner.partitioner import Partition, Partitioner
+    from recipes.primitives.rate_limiter.rate_limiter import RateLimiter
+    from recipes.primitives.stm import STM, Transaction
+    from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+    from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
+    from recipes.pubsub.subscriber import Message, Resync, Subscriber
+    from recipes.pubsub.topic import Topic
 
 __all__ = [
     "STM",
@@ -227,16 +230,16 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Acquirable": "recipes.acquirable",
+    "Acquirable": "recipes.locks.acquirable",
     "AcquireTimeoutError": "recipes.errors",
     "AcquireUnavailableError": "recipes.errors",
     "Action": "recipes.config.records",
     "Audience": "recipes.config.records",
-    "Barrier": "recipes.barrier",
-    "Cache": "recipes.cache",
-    "CacheChange": "recipes.cache",
-    "CacheView": "recipes.cache",
-    "Changes": "recipes.cache",
+    "Barrier": "recipes.primitives.barrier",
+    "Cache": "recipes.primitives.cache",
+    "CacheChange": "recipes.primitives.cache",
+    "CacheView": "recipes.primitives.cache",
+    "Changes": "recipes.primitives.cache",
     "Client": "recipes.client.client",
     "ClientError": "recipes.errors",
     "CompactedError": "recipes.errors",
@@ -246,97 +249,97 @@ _MODULES = {
     "ConfigRefusal": "recipes.config.reports",
     "ConfigStore": "recipes.config.store",
     "ConfigVersion": "recipes.config.records",
-    "Consumer": "recipes.queue.consumer",
-    "CountDownLatch": "recipes.latch",
-    "Counter": "recipes.counter",
+    "Consumer": "recipes.jobs.queue.consumer",
+    "CountDownLatch": "recipes.primitives.latch",
+    "Counter": "recipes.primitives.counter",
     "CreateRevision": "recipes.client.txn",
-    "Cron": "recipes.cron",
-    "DeadLetter": "recipes.groupsubscriber.deadletters",
+    "Cron": "recipes.jobs.cron.cron",
+    "DeadLetter": "recipes.pubsub.consumer_group.dead_letters",
     "DeadlineExceededError": "recipes.errors",
     "Delete": "recipes.client.txn",
     "DeleteResult": "recipes.client.types",
-    "Delivery": "recipes.groupsubscriber",
-    "Discovery": "recipes.discovery",
-    "DoubleBarrier": "recipes.doublebarrier",
-    "Ejection": "recipes.balancing",
-    "Election": "recipes.election",
-    "Fire": "recipes.cron",
+    "Delivery": "recipes.pubsub.consumer_group.group_subscriber",
+    "Discovery": "recipes.discovery.discovery",
+    "DoubleBarrier": "recipes.primitives.double_barrier",
+    "Ejection": "recipes.discovery.load_balancing",
+    "Election": "recipes.locks.election",
+    "Fire": "recipes.jobs.cron.cron",
     "ForkedError": "recipes.errors",
     "Get": "recipes.client.txn",
-    "Group": "recipes.group",
-    "GroupSubscriber": "recipes.groupsubscriber",
-    "GroupView": "recipes.group",
-    "Held": "recipes._parts.holding",
-    "HeldLock": "recipes.lock",
-    "HeldLocks": "recipes.multilock",
-    "HeldPermit": "recipes.semaphore",
-    "HotConfig": "recipes.config.hot",
-    "IdSequence": "recipes.idsequence",
-    "Instance": "recipes.instance",
-    "InstanceChange": "recipes.discovery",
-    "Job": "recipes.queue.job",
+    "Group": "recipes.primitives.group",
+    "GroupSubscriber": "recipes.pubsub.consumer_group.group_subscriber",
+    "GroupView": "recipes.primitives.group",
+    "Held": "recipes.locks.fencing",
+    "HeldLock": "recipes.locks.lock",
+    "HeldLocks": "recipes.locks.multilock",
+    "HeldPermit": "recipes.locks.semaphore",
+    "HotConfig": "recipes.config.hot_config",
+    "IdSequence": "recipes.primitives.id_sequence",
+    "Instance": "recipes._base.instance",
+    "InstanceChange": "recipes.discovery.discovery",
+    "Job": "recipes.jobs.queue.job",
     "KeyValue": "recipes.client.types",
-    "Leader": "recipes.election",
-    "Leadership": "recipes.election",
+    "Leader": "recipes.locks.election",
+    "Leadership": "recipes.locks.election",
     "Lease": "recipes.client.txn",
     "InUseError": "recipes.errors",
     "JobFailedError": "recipes.errors",
     "LeaseNotFoundError": "recipes.errors",
-    "LeastOutstanding": "recipes.balancing",
-    "Lock": "recipes.lock",
-    "Member": "recipes.group",
-    "MemberChange": "recipes.group",
-    "MemberChanges": "recipes.group",
-    "Membership": "recipes.group",
-    "Message": "recipes.subscriber",
+    "LeastOutstanding": "recipes.discovery.load_balancing",
+    "Lock": "recipes.locks.lock",
+    "Member": "recipes.primitives.group",
+    "MemberChange": "recipes.primitives.group",
+    "MemberChanges": "recipes.primitives.group",
+    "Membership": "recipes.primitives.group",
+    "Message": "recipes.pubsub.subscriber",
     "ModRevision": "recipes.client.txn",
-    "MultiLock": "recipes.multilock",
+    "MultiLock": "recipes.locks.multilock",
     "NoInstanceError": "recipes.errors",
     "NoResultError": "recipes.errors",
     "NotHeldError": "recipes.errors",
     "NotLeaderError": "recipes.errors",
-    "Once": "recipes.once",
+    "Once": "recipes.jobs.once.once",
     "Openable": "recipes._base.lifecycle",
     "OutcomeUnknownError": "recipes.errors",
-    "Outliers": "recipes.balancing",
-    "Participation": "recipes.doublebarrier",
-    "Partition": "recipes.partitioner",
-    "Partitioner": "recipes.partitioner",
-    "Progress": "recipes.work",
+    "Outliers": "recipes.discovery.load_balancing",
+    "Participation": "recipes.primitives.double_barrier",
+    "Partition": "recipes.primitives.partitioner.partitioner",
+    "Partitioner": "recipes.primitives.partitioner.partitioner",
+    "Progress": "recipes.jobs.work.work",
     "Put": "recipes.client.txn",
     "PutResult": "recipes.client.types",
-    "Queue": "recipes.queue",
-    "QueueItem": "recipes.queue.job",
-    "QueueStats": "recipes.queue",
-    "RWLock": "recipes.rwlock",
+    "Queue": "recipes.jobs.queue.queue",
+    "QueueItem": "recipes.jobs.queue.job",
+    "QueueStats": "recipes.jobs.queue.queue",
+    "RWLock": "recipes.locks.rwlock",
     "RangeResult": "recipes.client.types",
-    "RateLimiter": "recipes.ratelimiter",
-    "ReadWriteSide": "recipes.rwlock",
+    "RateLimiter": "recipes.primitives.rate_limiter.rate_limiter",
+    "ReadWriteSide": "recipes.locks.rwlock",
     "QueueFullError": "recipes.errors",
     "Reader": "recipes._base.lifecycle",
     "RecipeError": "recipes.errors",
-    "Registration": "recipes.registration",
-    "RegistrationState": "recipes.registration",
-    "Registry": "recipes.registry",
-    "Rendezvous": "recipes.balancing",
-    "Resync": "recipes.subscriber",
-    "RoundRobin": "recipes.balancing",
-    "STM": "recipes.stm",
+    "Registration": "recipes.discovery.registration",
+    "RegistrationState": "recipes.discovery.registration",
+    "Registry": "recipes.discovery.registry",
+    "Rendezvous": "recipes.discovery.load_balancing",
+    "Resync": "recipes.pubsub.subscriber",
+    "RoundRobin": "recipes.discovery.load_balancing",
+    "STM": "recipes.primitives.stm",
     "SchemaReport": "recipes.config.schema",
-    "Semaphore": "recipes.semaphore",
-    "Session": "recipes.session",
+    "Semaphore": "recipes.locks.semaphore",
+    "Session": "recipes.client.session",
     "SessionLostError": "recipes.errors",
-    "SessionState": "recipes.client.clock",
+    "SessionState": "recipes.client.lease_clock",
     "SizeConflictError": "recipes.errors",
     "StagedRelease": "recipes.config.records",
-    "Status": "recipes.instance",
+    "Status": "recipes._base.instance",
     "StoreReplacedError": "recipes.errors",
-    "Strategy": "recipes.balancing",
-    "Subscriber": "recipes.subscriber",
+    "Strategy": "recipes.discovery.load_balancing",
+    "Subscriber": "recipes.pubsub.subscriber",
     "Tls": "recipes.client.tls",
-    "Topic": "recipes.topic",
-    "Transaction": "recipes.stm",
-    "TwoChoices": "recipes.balancing",
+    "Topic": "recipes.pubsub.topic",
+    "Transaction": "recipes.primitives.stm",
+    "TwoChoices": "recipes.discovery.load_balancing",
     "Txn": "recipes.client.txn",
     "TxnResult": "recipes.client.types",
     "UnavailableError": "recipes.errors",
@@ -346,17 +349,22 @@ _MODULES = {
     "WaitTimeoutError": "recipes.errors",
     "WatchEvent": "recipes.client.types",
     "Watcher": "recipes.client.watcher",
-    "WeightedRandom": "recipes.balancing",
-    "Work": "recipes.work",
-    "WorkJob": "recipes.work",
-    "WorkView": "recipes.work",
-    "Worker": "recipes.work",
-    "ZoneFirst": "recipes.balancing",
+    "WeightedRandom": "recipes.discovery.load_balancing",
+    "Work": "recipes.jobs.work.work",
+    "WorkJob": "recipes.jobs.work.work",
+    "WorkView": "recipes.jobs.work.work",
+    "Worker": "recipes.jobs.work.work",
+    "ZoneFirst": "recipes.discovery.load_balancing",
 }
 """Where each name is: ``kvctl`` starts fast because it loads the client alone."""
 
 
+MovedModuleFinder(MOVED).install()
+
+
 def __getattr__(name: str) -> object:
+    if f"{__name__}.{name}" in MOVED:
+        return import_module(f"{__name__}.{name}")
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

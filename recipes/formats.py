@@ -30,7 +30,7 @@ from typing import Literal, Protocol, TypeAlias
 
 import orjson
 
-from recipes.instance import Instance, Status
+from recipes._base.instance import Instance, Status
 
 ROOT = "services/"
 """What the keys of all registrations in our own format begin with."""

@@ -25,10 +25,10 @@ pytest_plugins = ["tests.support.crashes", "tests.support.reruns"]
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
 
-LONGEST = ("tests/sim/", "tests/soak/")
+LONGEST = ("tests/campaigns/sim/", "tests/campaigns/soak/")
 """These begin first, or the other workers would wait for them at the end."""
 
-CAMPAIGNS = (*LONGEST, "tests/storage_soak/", "tests/chaos/")
+CAMPAIGNS = (*LONGEST, "tests/campaigns/storage_soak/", "tests/campaigns/chaos/")
 """These are marked ``slow``. They do not all begin together: each keeps a cluster busy, and would starve the others."""
 
 

@@ -271,7 +271,7 @@ def test_the_log_on_a_terminal_is_for_people_unless_told_otherwise(
 def test_a_node_loads_no_more_than_it_needs() -> None:
     """What few nodes use waits until it is used: each of these takes longer than to found a cluster."""
     later = {"cryptography", "importlib.metadata", "prometheus_client", "pydantic", "yaml"}
-    program = "import sys, kvserver.cli, kvserver.console, kvserver.server; print(*sys.modules)"
+    program = "import sys, kvserver.cli, kvserver.commands.console, kvserver.server; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     loaded = set(done.stdout.split())
     assert "kvserver.node.service" in loaded

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import yaml
 
-from kvserver.cluster.home import Home
+from kvserver.cluster.bootstrap.cluster_dir import Home
 from kvserver.config import Config
-from kvserver.config.joining import founders_expected
-from kvserver.node.start.founding import found
+from kvserver.config.join_flags import founders_expected
+from kvserver.node.start.bootstrap import found
 from tests.cluster.machines import exported
 
 ROOT = Path(__file__).resolve().parents[1]

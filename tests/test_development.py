@@ -16,7 +16,7 @@ from kvserver.development import choose_places, command_of, main, places_of
 from kvserver.errors import StartupError
 from kvserver.proto import rpc_pb2
 from recipes.sync import Client
-from tests.faults.client import Api
+from tests.campaigns.faults.client import Api
 from tests.support.channels import is_reached
 
 pytestmark = pytest.mark.processes

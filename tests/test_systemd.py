@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from kvserver import systemd
 from kvserver.cli import main
+from kvserver.commands import systemd_unit
 
 
 @pytest.fixture(autouse=True)
 def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/opt/kv/bin/kvserver"])
     monkeypatch.setattr(sys, "executable", "/opt/kv/bin/python")
-    monkeypatch.setattr(systemd, "__file__", "/opt/kv/lib/systemd.py")
+    monkeypatch.setattr(systemd_unit, "__file__", "/opt/kv/lib/systemd.py")
 
 
 def added(*flags: str) -> set[str]:
-    return set(systemd.unit_text(flags).splitlines()) - set(systemd.unit_text().splitlines())
+    return set(systemd_unit.unit_text(flags).splitlines()) - set(systemd_unit.unit_text().splitlines())
 
 
 @pytest.mark.parametrize("kind", ["backup", "wal", "data"])

@@ -12,7 +12,7 @@ import time
 
 from examples.demo.roles import Settings
 from examples.demo.stage import MissedCueError, Stage
-from kvserver.console import ConsoleProcess
+from kvserver.commands.console import ConsoleProcess
 from recipes import (
     Client,
     ConfigInvalidError,

@@ -25,9 +25,9 @@ from google.protobuf.message import DecodeError
 
 from kvserver import errors
 from kvserver.errors import Code, KvError
+from kvserver.node.authorization import Caller, Users, asking
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.request_times import RECENT_MAX, RequestTimes, SlowRequest
-from kvserver.node.users import Caller, Users, asking
 from kvserver.proto.health_pb2 import HealthCheckRequest
 from kvserver.proto.rpc_pb2 import RangeRequest, StatusRequest
 from kvserver.wire.server import RequestHead, Responder, UnaryHandler

@@ -7,7 +7,7 @@ from functools import partial
 
 from kvserver.api.calls import read_call, unchecked
 from kvserver.api.streams import TaskCall, checked
-from kvserver.interop.buckets import STORAGE_VERSION
+from kvserver.bbolt.buckets import STORAGE_VERSION
 from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import (

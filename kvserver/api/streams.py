@@ -20,7 +20,7 @@ from kvserver.api.calls import (
 )
 from kvserver.auth.policies import POLICIES, Policy
 from kvserver.errors import Code, DeadlineExceededError, KvError, NoLeaderError, PermissionDeniedError
-from kvserver.node.users import Caller, EnabledMeanwhileError, Users
+from kvserver.node.authorization import Caller, EnabledMeanwhileError, Users
 from kvserver.wire.server import ServerStream, StreamFactory
 
 _tasks: set[asyncio.Task[None]] = set()

@@ -16,13 +16,13 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kvserver.cluster import restoring
-from kvserver.cluster.authorities import KEYS, MEMBERS_CA, SAVED, Authorities, fingerprint, only, read_files
-from kvserver.cluster.channel import Json, NoAnswerError, call
-from kvserver.cluster.home import OPERATOR_URL, Home
-from kvserver.cluster.ledger import UNRECORDED
-from kvserver.cluster.tokens import NO_AUTHORITY, JoinToken
-from kvserver.config.joining import CLUSTER_FOLDER, join_url
+from kvserver.cluster.bootstrap import initial_state
+from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, Home
+from kvserver.cluster.bootstrap.join_channel import Json, NoAnswerError, call
+from kvserver.cluster.bootstrap.join_tokens import NO_AUTHORITY, JoinToken
+from kvserver.cluster.ca import KEYS, MEMBERS_CA, SAVED, Authorities, fingerprint, only, read_files
+from kvserver.cluster.pki.trust_ledger import UNRECORDED
+from kvserver.config.join_flags import CLUSTER_FOLDER, join_url
 from kvserver.config.options import DEFAULT_NAME
 from kvserver.errors import KvError, StartupError
 from kvserver.security.cert_directory import CERTIFICATE_DAYS, check_name
@@ -156,7 +156,7 @@ def restore_parser() -> argparse.ArgumentParser:
 
 def _restore(options: argparse.Namespace) -> None:
     home = Home(options.data_dir or _named_by_environment() or _DEFAULT_DATA)
-    restoring.stage(home, options.backup, options.authorities)
+    initial_state.stage(home, options.backup, options.authorities)
     print(f"{home.data_path} is ready. The cluster begins with the backup when all machines of --join have it and run.")
     if options.authorities is None:
         print("Without --authorities it makes new ones: clients need new certificates, from 'kvserver cert client'.")

@@ -16,16 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kvserver.config import checks, sources, tls
-from kvserver.config.options import (
-    DEFAULT_NAME,
-    DEFAULT_PEER_URL,
-    FLAGS,
-    PROGRESS_INTERVAL_SECONDS,
-    RETENTION_NOT_SET,
-    Options,
-)
-from kvserver.config.sources import nearest
-from kvserver.flags import (
+from kvserver.config.flag_parsing import (
     IGNORED,
     STREAMS_UNLIMITED,
     Address,
@@ -42,6 +33,15 @@ from kvserver.flags import (
     parse_urls,
     parse_words,
 )
+from kvserver.config.options import (
+    DEFAULT_NAME,
+    DEFAULT_PEER_URL,
+    FLAGS,
+    PROGRESS_INTERVAL_SECONDS,
+    RETENTION_NOT_SET,
+    Options,
+)
+from kvserver.config.sources import nearest
 from kvserver.security.settings import MEMBER_FILES, TlsSettings
 
 __all__ = [

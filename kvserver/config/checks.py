@@ -8,10 +8,10 @@ from dataclasses import fields
 from typing import cast
 
 from kvserver import limits
-from kvserver.config import joining, tls
+from kvserver.config import join_flags, tls
+from kvserver.config.flag_parsing import Flag, address_of, parse_duration, parse_initial_cluster, parse_url
 from kvserver.config.options import LOG_LEVELS, SPACE_POLICIES, Options
 from kvserver.errors import ConfigError
-from kvserver.flags import Flag, address_of, parse_duration, parse_initial_cluster, parse_url
 from kvserver.security.settings import VERSIONS
 
 ELECTION_TIMEOUT_MS_MAX = 50_000
@@ -51,7 +51,7 @@ def validate(config: Options) -> None:
     _check_choice("space-policy", config.space_policy, SPACE_POLICIES)
     _check_choice("tls-min-version", config.tls_min_version, tuple(VERSIONS))
     _check_choice("tls-max-version", config.tls_max_version, ("", *VERSIONS))
-    joining.check(config)
+    join_flags.check(config)
     tls.check(config)
     _check_timing(config)
     _check_sizes(config)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 from typing import cast
 
 from kvserver import limits
-from kvserver.flags import (
+from kvserver.config.flag_parsing import (
     AUTH,
     CLUSTERING,
     CORRUPTION,

@@ -10,11 +10,20 @@ import string
 from collections.abc import Iterable, Mapping, Sequence
 from typing import cast
 
-from kvserver.config.joining import CLIENT_PORT, listen_defaults
-from kvserver.config.misread import with_places_in_use
+from kvserver.config.flag_parsing import (
+    FALSE,
+    FEATURE_GATES,
+    IGNORED,
+    TRUE,
+    Given,
+    UsageError,
+    parse_feature_gates,
+    parse_words,
+)
+from kvserver.config.join_flags import CLIENT_PORT, listen_defaults
+from kvserver.config.misconfiguration import with_places_in_use
 from kvserver.config.options import DEFAULT_CLIENT_URL, FLAGS, Options
 from kvserver.errors import ConfigError
-from kvserver.flags import FALSE, FEATURE_GATES, IGNORED, TRUE, Given, UsageError, parse_feature_gates, parse_words
 
 ENVIRONMENT_PREFIXES = ("ETCD_", "KVSERVER_")
 FEATURE_GATES_FLAG = "feature-gates"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvserver.config.flag_parsing import address_of, parse_words
 from kvserver.config.options import Options
 from kvserver.errors import ConfigError
-from kvserver.flags import address_of, parse_words
 from kvserver.security.settings import (
     CIPHERS,
     CIPHERS_1_3,

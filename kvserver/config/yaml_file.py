@@ -12,11 +12,11 @@ from decimal import Decimal
 
 import yaml
 
+from kvserver.config.flag_parsing import IGNORED, parse_bool, parse_duration, parse_unsigned
 from kvserver.config.options import FLAGS
 from kvserver.errors import ConfigError
-from kvserver.flags import IGNORED, parse_bool, parse_duration, parse_unsigned
-from kvserver.inputs import read_file
-from kvserver.textfile import decode_text, typographic_hint
+from kvserver.system.bounded_input import read_file
+from kvserver.system.textfile import decode_text, typographic_hint
 
 _SECTIONS = {"client-transport-security": "", "peer-transport-security": "peer-"}
 _NAMES = {

@@ -21,7 +21,7 @@ from collections.abc import Collection, Generator, Mapping
 
 from kvserver import limits
 from kvserver.errors import KvError, StartupError
-from kvserver.node.core import formats, leader_calls
+from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import outcome
@@ -140,7 +140,7 @@ class CorruptionChecks:
                 _described(hashes),
             )
             request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=CORRUPT)
-            kind = self._engine.machine.as_cluster(formats.ALARM)
+            kind = self._engine.machine.as_cluster(log_records.ALARM)
             self._engine.propose(kind, request.SerializeToString(), request, None)
         return corrupt
 

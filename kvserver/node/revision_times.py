@@ -23,7 +23,7 @@ from zlib import crc32
 
 from kvserver import limits
 from kvserver.errors import Code, KvError
-from kvserver.node.core.sightings import Sightings
+from kvserver.node.core.revision_time_index import Sightings
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import NodeService, outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse, Sighting

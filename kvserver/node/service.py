@@ -19,23 +19,23 @@ from google.protobuf.message import Message
 from kvserver import errors, limits
 from kvserver.auth.changes import CHANGES
 from kvserver.auth.store import AuthStore, Identity
+from kvserver.config.flag_parsing import parse_url
 from kvserver.errors import KvError
-from kvserver.flags import parse_url
 from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.txn import Txn, has_put
-from kvserver.node.core import formats, leader_calls
-from kvserver.node.core.admission import Write
+from kvserver.node.authorization import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
+from kvserver.node.core import leader_calls, log_records
+from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.cluster_version import knows_users
-from kvserver.node.core.database import DatabaseStream
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member, addition, member_id_of, promotion, removal, update
+from kvserver.node.core.quota.admission import Write
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.leases import Leases
 from kvserver.node.request_times import RECENT_MAX, RequestTimes
-from kvserver.node.users import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
 from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
 from kvserver.proto.rpc_pb2 import (
     NOSPACE,
@@ -80,7 +80,7 @@ from kvserver.proto.rpc_pb2 import (
 )
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.raft import ConfChange
-from kvserver.runtime import Clock, Rng
+from kvserver.system.runtime import Clock, Rng
 from kvserver.version import ETCD_VERSION, OLDEST_CLUSTER_VERSION, for_clients, numbers
 
 EMPTY_STORE_BYTES = 20480
@@ -274,13 +274,15 @@ class NodeService:
             done(errors.RequestTooLargeError())
         elif size <= admission.credit_bytes:
             admission.credit_bytes -= size
-            self._propose(formats.PUT, raw, request, done)
+            self._propose(log_records.PUT, raw, request, done)
         else:
-            admission.submit(Write(size, 1, self._proposer(formats.PUT, formats.RESERVE_PUT, raw, request), done))
+            admission.submit(
+                Write(size, 1, self._proposer(log_records.PUT, log_records.RESERVE_PUT, raw, request), done)
+            )
 
     def delete_range(self, raw: bytes, request: DeleteRangeRequest, done: Done) -> None:
         """Delete a range."""
-        self._write(formats.DELETE_RANGE, raw, request, done)
+        self._write(log_records.DELETE_RANGE, raw, request, done)
 
     def txn(self, raw: bytes, txn: Txn, done: Done) -> None:
         """Run a txn; one that only reads does not go through the log."""
@@ -292,13 +294,13 @@ class NodeService:
             done(errors.RequestTooLargeError())
         elif size <= self._admission.credit_bytes and txn.length <= limits.TXN_OPERATIONS_FEW:
             self._admission.credit_bytes -= size
-            self._propose(formats.TXN, raw, txn, done)
+            self._propose(log_records.TXN, raw, txn, done)
         elif has_put(txn):
             self._admission.submit(
-                Write(size, txn.length, self._proposer(formats.TXN, formats.RESERVE_TXN, raw, txn), done)
+                Write(size, txn.length, self._proposer(log_records.TXN, log_records.RESERVE_TXN, raw, txn), done)
             )
         else:
-            self._propose(formats.TXN, raw, txn, done)
+            self._propose(log_records.TXN, raw, txn, done)
 
     def _read_txn(self, caller: Caller | None, txn: Txn, done: Done) -> None:
         store = self._store
@@ -315,7 +317,7 @@ class NodeService:
 
     def compact(self, raw: bytes, request: CompactionRequest, done: Done) -> None:
         """Forget history; a physical compaction answers when the removal is done."""
-        self._write(formats.COMPACT, raw, request, done)
+        self._write(log_records.COMPACT, raw, request, done)
 
     def _proposer(self, kind: bytes, reserve_kind: bytes, raw: bytes, request: object) -> Callable[[bool, Done], None]:
         """Return what proposes a write once it is admitted, for the user who asks now."""
@@ -353,13 +355,13 @@ class NodeService:
         if len(raw) > self.request_bytes_max:
             done(errors.RequestTooLargeError())
             return
-        propose = self._proposer(formats.LEASE_GRANT, formats.LEASE_GRANT, raw, request)
+        propose = self._proposer(log_records.LEASE_GRANT, log_records.LEASE_GRANT, raw, request)
         share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else 1.0
         self._admission.submit(Write(len(raw), 1, propose, done, share))
 
     def lease_revoke(self, raw: bytes, request: LeaseRevokeRequest, done: Done) -> None:
         """Revoke a lease and delete its keys."""
-        self._write(formats.LEASE_REVOKE, raw, request, done)
+        self._write(log_records.LEASE_REVOKE, raw, request, done)
 
     def renew(self, lease_id: int) -> bytes | None:
         """Renew a lease at once, and return the answer that :meth:`lease_keepalive` gives.
@@ -481,7 +483,7 @@ class NodeService:
             alarms: list[AlarmMember] = self._machine.alarms()
             done(AlarmResponse(header=self.response_header(), alarms=alarms).SerializeToString())
         else:
-            self._write(formats.ALARM, request.SerializeToString(), request, done)
+            self._write(log_records.ALARM, request.SerializeToString(), request, done)
 
     def hash(self, request: HashRequest, done: Done) -> None:
         """Hash the whole store as it is."""
@@ -655,12 +657,12 @@ class NodeService:
         """
         raw = bytes((CHANGES[name].number,)) + request.SerializeToString()
         if knows_users(self.cluster_version):
-            self._write(formats.AUTH_CHANGE, raw, None, done)
+            self._write(log_records.AUTH_CHANGE, raw, None, done)
             return
 
         def known(error: KvError | None) -> None:
             if error is None:
-                self._write(formats.AUTH_CHANGE, raw, None, done)
+                self._write(log_records.AUTH_CHANGE, raw, None, done)
             else:
                 done(error)
 
@@ -675,7 +677,7 @@ class NodeService:
             revision: the auth revision at which the password was checked.
             done: the completion.
         """
-        self._engine.propose(formats.LOGIN, formats.encode_login(digest, revision, user), None, done)
+        self._engine.propose(log_records.LOGIN, log_records.encode_login(digest, revision, user), None, done)
 
     def read_auth(self, done: Callable[[AuthStore | KvError], None]) -> None:
         """Read users and roles, as they are on a majority of the members."""
@@ -724,7 +726,7 @@ class NodeService:
                 done(result)
 
         revision = self._machine.auth.revision
-        prefix = caller.prefix if caller.who.revision == revision else formats.encode_name(caller.user, revision)
+        prefix = caller.prefix if caller.who.revision == revision else log_records.encode_name(caller.user, revision)
         self._engine.propose(prefix + kind, raw, request, answered)
 
     # -- everything else ------------------------------------------------------------------------------------------

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvserver.peer.identity import Identity
+from kvserver.peer.member_list import fetch_view
 from kvserver.peer.network import Network
 from kvserver.peer.port import Pages
-from kvserver.peer.survey import fetch_view
 
 __all__ = ["Identity", "Network", "Pages", "fetch_view"]

@@ -20,7 +20,7 @@ from google_crc32c import extend
 
 from kvserver import limits
 from kvserver.errors import Code, KvError, ProtocolError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.raft import ConfState, Entry, Message, MessageType, Snapshot
 
 PROTOCOL = "kvserver-peer/1"
@@ -185,7 +185,7 @@ class MessageEncoder:
         if entries[0] is self._first and entries[-1] is self._last and len(entries) == self._count:
             return self._encoded
         parts: list[bytes] = []
-        for payload in formats.encode_entries(entries):
+        for payload in log_records.encode_entries(entries):
             parts += _LENGTH.pack(len(payload)), payload
         encoded = b"".join(parts)
         if len(encoded) <= limits.PEER_ENCODED_KEPT_BYTES_MAX:
@@ -215,12 +215,12 @@ def decode_message(payload: bytes, from_id: int, to_id: int) -> Message:
         size = len(payload)
         while position < size:
             encoded, position = _take(payload, position)
-            entries += formats.decode_entries(encoded)
+            entries += log_records.decode_entries(encoded)
     except KeyError as error:
         raise PeerProtocolError(f"a Raft message is of unknown type {error}") from error
     except struct.error as error:
         raise PeerProtocolError(f"a Raft message of {len(payload)} bytes is cut off: {error}") from error
-    except formats.RecordError as error:
+    except log_records.RecordError as error:
         raise PeerProtocolError(f"a Raft message holds damaged entries: {error}") from error
     if position != size or flags > _REJECT | _FORCE | _HAS_SNAPSHOT:
         raise PeerProtocolError(f"a Raft message of {size} bytes does not hold what its header says")

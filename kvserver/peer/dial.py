@@ -13,10 +13,10 @@ from tornado.iostream import IOStream, StreamClosedError
 from tornado.tcpclient import TCPClient
 
 from kvserver import limits
-from kvserver.flags import Address, address_of
+from kvserver.config.flag_parsing import Address, address_of
 from kvserver.peer.identity import CLUSTER_HEADER, PROCESS_HEADER, RETRY, RefusedError
 from kvserver.security.credentials import CertificateRefusedError, Credentials
-from kvserver.security.failures import meaning_of
+from kvserver.security.handshake_errors import meaning_of
 
 
 class UnreachableError(Exception):

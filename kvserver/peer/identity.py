@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from kvserver.flags import parse_urls
+from kvserver.config.flag_parsing import parse_urls
 from kvserver.node.core.cluster_version import is_too_old
 from kvserver.peer.codec import PROTOCOL
 from kvserver.raft import Acknowledged

@@ -28,17 +28,17 @@ from kvserver import limits
 from kvserver.metrics import Value
 from kvserver.node.core.transport import Done, NotAskedError, Receiver
 from kvserver.peer import snapshots
+from kvserver.peer.clone_detector import Verdict
 from kvserver.peer.codec import MessageEncoder, PeerProtocolError
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket, upgrade
 from kvserver.peer.identity import DUPLICATE, MESSAGES_PATH, RETRY, SNAPSHOTS_PATH, Caller, Identity, RefusedError
 from kvserver.peer.incoming import Incoming
-from kvserver.peer.incumbent import Verdict
 from kvserver.peer.outgoing import Outgoing
 from kvserver.peer.port import Hosts, Pages, PeerPort
 from kvserver.raft import Message, MessageType
-from kvserver.runtime import Clock, Rng
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
+from kvserver.system.runtime import Clock, Rng
 from kvserver.web.listener import Handover
 
 log = logging.getLogger(__name__)

@@ -30,12 +30,12 @@ from kvserver.errors import TimeoutConnectionLostError
 from kvserver.metrics import Histogram
 from kvserver.node.core.transport import Done, NotAskedError
 from kvserver.peer import codec
+from kvserver.peer.clone_detector import Incumbent
 from kvserver.peer.codec import PeerProtocolError
 from kvserver.peer.connection import Connection
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket
 from kvserver.peer.identity import DUPLICATE, GONE, RefusedError
-from kvserver.peer.incumbent import Incumbent
-from kvserver.runtime import Clock, Rng
+from kvserver.system.runtime import Clock, Rng
 
 log = logging.getLogger(__name__)
 

@@ -28,14 +28,14 @@ from weakref import WeakKeyDictionary
 
 from kvserver import limits
 from kvserver.errors import StartupError
-from kvserver.input_files import bounded_path
-from kvserver.inputs import read_file
 from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LARGE_FILE_BYTES_MAX
-from kvserver.security import names
+from kvserver.security import hostnames
 from kvserver.security.revocation import lineage_of, revoked_serials
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.security.settings import CIPHERS, VERSIONS, TlsSettings
-from kvserver.security.tls_machine import TlsMachine
+from kvserver.security.tls_connection import TlsMachine
+from kvserver.system.bounded_input import read_file
+from kvserver.system.input_files import bounded_path
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class Credentials:
         protocols: Sequence[str] = ("http/1.1",),
         *,
         connects: bool = False,
-        resolve: names.Resolve = names.resolve,
+        resolve: hostnames.Resolve = hostnames.resolve,
     ) -> None:
         self.settings = settings
         self._protocols = protocols
@@ -150,15 +150,15 @@ class Credentials:
             if (serial := self._find_revoked(serials)) is not None:
                 raise CertificateRefusedError(f"shows a certificate that was revoked (serial {serial:x})")
             self._connections[machine] = serials
-        name = names.common_name_of(certificate)
+        name = hostnames.common_name_of(certificate)
         if settings.allowed_common_names and name not in settings.allowed_common_names:
             raise CertificateRefusedError(
                 f"shows a certificate of {name!r}, which is not among the allowed common names"
             )
         hosts = settings.allowed_host_names
-        if hosts and not any(names.is_for_host(certificate, host) for host in hosts):
+        if hosts and not any(hostnames.is_for_host(certificate, host) for host in hosts):
             raise CertificateRefusedError("shows a certificate that is for none of the allowed host names")
-        if address and settings.checks_address and not await names.is_from(certificate, address, self._resolve):
+        if address and settings.checks_address and not await hostnames.is_from(certificate, address, self._resolve):
             raise CertificateRefusedError(
                 f"shows a certificate of {name!r} that is for another machine than the one it comes from; issue it for "
                 f"this address too, or turn the check off with --{settings.flags}skip-client-san-verification"

@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver import limits
 from kvserver.errors import StartupError
-from kvserver.inputs import read_file
+from kvserver.system.bounded_input import read_file
 
 CLOCK_LEEWAY = timedelta(hours=15)
 """How far certificates are backdated: a machine that takes its local time for UTC is up to 14 hours ahead."""

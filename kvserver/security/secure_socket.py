@@ -12,8 +12,8 @@ import weakref
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvserver.security.tls_machine import RECORD_BYTES_MAX, TlsMachine
-from kvserver.security.turns import turns_of
+from kvserver.security.handshake_throttle import turns_of
+from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsMachine
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer

@@ -12,7 +12,7 @@ import ssl
 import weakref
 from typing import Any, cast
 
-from kvserver.security.tls_machine import TlsMachine
+from kvserver.security.tls_connection import TlsMachine
 
 log = logging.getLogger(__name__)
 

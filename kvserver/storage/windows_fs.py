@@ -14,8 +14,8 @@ import os
 import threading
 from collections.abc import Sequence
 
-from kvserver import windows
 from kvserver.storage.fs import OsFile, OsFileSystem
+from kvserver.system import windows
 
 _LOCKED_BYTE = 1024
 """Behind the holder's id in a lock file, since nobody else can read what is locked."""

@@ -1,7 +1,7 @@
 """HTTP/1.1 connections: plain ones on the bare socket, all others on Tornado's machinery, with deadlines.
 
-Every connection begins as a :class:`~kvserver.web.direct.DirectConnection` and moves to Tornado with the first request
-that is not plain.
+Every connection begins as a :class:`~kvserver.web.http1_fast_path.DirectConnection` and moves to Tornado with the first
+request that is not plain.
 
 Tornado parses and frames; two costs of its request path are avoided. A head that was seen before (clients repeat
 theirs) is not parsed again. TCP_NODELAY stays on instead of being switched twice a request.
@@ -26,10 +26,10 @@ from tornado.iostream import IOStream, StreamClosedError, UnsatisfiableReadError
 
 from kvserver import limits
 from kvserver.security.secure_socket import SecureSocket
-from kvserver.web.direct import DirectConnection, PlainHeads
 from kvserver.web.exchange import CLOSE, ParsedHeaders, Phase
 from kvserver.web.http1 import TornadoExchange
-from kvserver.web.site import Site
+from kvserver.web.http1_fast_path import DirectConnection, PlainHeads
+from kvserver.web.routing import Site
 
 log = logging.getLogger(__name__)
 

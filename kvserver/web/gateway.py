@@ -26,8 +26,8 @@ from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, S
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
 from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
 from kvserver.web.gojson import JsonError, Splitter
+from kvserver.web.json_streaming import Conversion, Slices, has_few_values, json_slices
 from kvserver.web.jsonpb import codec_of, quote
-from kvserver.web.slices import Conversion, Slices, has_few_values, json_slices
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import StreamHandler, StreamMethod, UnaryMethod
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 
 from kvserver import limits
 from kvserver.security.credentials import CertificateRefusedError, Credentials
-from kvserver.security.failures import meaning_of
+from kvserver.security.handshake_errors import meaning_of
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.web.protocols import ENCRYPTED_PORT, PEEK_BYTES, Protocol, explanation, recognise
 

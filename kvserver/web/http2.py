@@ -1,6 +1,6 @@
 """Pages and the JSON gateway over HTTP/2, on the connections of ``wire``.
 
-A request's head is put into the form of HTTP/1.1, so that one :class:`~kvserver.web.site.Site` judges and routes the
+A request's head is put into the form of HTTP/1.1, so that one :class:`~kvserver.web.routing.Site` judges and routes the
 requests of both; the header lines of its answer become a header block.
 """
 
@@ -13,10 +13,10 @@ from tornado.httputil import HTTPInputError, RequestStartLine, parse_request_sta
 
 from kvserver import limits
 from kvserver.web.exchange import ParsedHeaders, StreamingExchange, date_line
-from kvserver.web.site import Site, refusal
-from kvserver.wire.answer_blocks import content_length_field, http_block
+from kvserver.web.routing import Site, refusal
 from kvserver.wire.handlers import HttpFactory, HttpStream
 from kvserver.wire.headers import Field
+from kvserver.wire.response_encoding import content_length_field, http_block
 
 _CONTINUE = http_block(100, ())
 

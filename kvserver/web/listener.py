@@ -26,10 +26,10 @@ import time
 from collections.abc import Callable, Iterable
 
 from kvserver import limits
-from kvserver.duties import begin_duty
+from kvserver.config.flag_parsing import Address, address_of
 from kvserver.errors import StartupError
-from kvserver.flags import Address, address_of
 from kvserver.security.credentials import Credentials
+from kvserver.system.background_tasks import begin_duty
 from kvserver.web.handshakes import Handshakes, attend, dismiss
 from kvserver.web.protocols import PEEK_BYTES, PLAIN_PORT, Protocol, explanation, recognise
 from kvserver.wire.server import peer_address

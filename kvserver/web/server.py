@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
 from kvserver.errors import Code
-from kvserver.flags import address_of
 from kvserver.metrics import Metrics, Value
 from kvserver.security.credentials import Credentials
 from kvserver.security.secure_socket import SecureSocket
@@ -30,8 +30,8 @@ from kvserver.security.secure_transport import SecureTransport
 from kvserver.web.connections import HttpConnections
 from kvserver.web.http2 import Http2Requests
 from kvserver.web.listener import Handover, Listener
-from kvserver.web.pages import Pages
-from kvserver.web.site import Site
+from kvserver.web.routing import Site
+from kvserver.web.status_pages import Pages
 from kvserver.wire.server import GrpcServer, StreamMethod, UnaryMethod
 
 if TYPE_CHECKING:

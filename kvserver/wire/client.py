@@ -18,8 +18,8 @@ from typing import Self, cast
 
 from kvserver.errors import Code
 from kvserver.version import KVSERVER_VERSION
-from kvserver.wire.client_machine import CallStream, ClientConnection
-from kvserver.wire.faults import GrpcError, UsageError
+from kvserver.wire.client_connection import CallStream, ClientConnection
+from kvserver.wire.errors import GrpcError, UsageError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
 

@@ -140,7 +140,7 @@ class StreamMethod:
 class HttpStream(Protocol):
     """Takes the answer to a request that is not gRPC; does nothing when the request is gone.
 
-    Header blocks come from :func:`~kvserver.wire.answer_blocks.http_block`.
+    Header blocks come from :func:`~kvserver.wire.response_encoding.http_block`.
     """
 
     def respond(self, block: bytes, body: bytes) -> None:

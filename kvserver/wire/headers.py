@@ -36,7 +36,7 @@ from hpack.huffman_table import (
 )
 from hpack.table import HeaderTable
 
-from kvserver.wire.faults import PeerFaultError
+from kvserver.wire.errors import PeerFaultError
 from kvserver.wire.frames import ErrorCode
 
 Field = tuple[bytes, bytes]

@@ -1,7 +1,7 @@
 """A request that is not gRPC, on a connection that may carry gRPC too: a body comes in, headers and a body go out.
 
 The stream ends with the answer. If the request is not complete by then, the client is told to send no more of it
-(RFC 9113 8.1). A call and its connection are one machine, as in :mod:`~kvserver.wire.answering`.
+(RFC 9113 8.1). A call and its connection are one machine, as in :mod:`~kvserver.wire.responses`.
 
 Not here: which requests these are (``request_heads``), and what they mean.
 """
@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterable
 
 from kvserver.limits import HTTP_BODY_PAUSE_SECONDS
 from kvserver.wire import frames
-from kvserver.wire.answering import AnsweringConnection
-from kvserver.wire.faults import StreamFaultError
+from kvserver.wire.errors import StreamFaultError
 from kvserver.wire.frames import DATA, END_HEADERS, END_STREAM, HEADERS, ErrorCode
 from kvserver.wire.handlers import HttpHandler
-from kvserver.wire.machine import OutStream
-from kvserver.wire.request_heads import HttpHead
+from kvserver.wire.http2_connection import OutStream
+from kvserver.wire.request_headers import HttpHead
+from kvserver.wire.responses import AnsweringConnection
 
 _head = frames.HEAD.pack
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from struct import Struct
 
 from kvserver.errors import Code
-from kvserver.wire.faults import GrpcError
+from kvserver.wire.errors import GrpcError
 
 PREFIX = Struct(">BI")
 """A message's five bytes: compressed flag and length."""

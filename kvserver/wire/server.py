@@ -23,8 +23,7 @@ from kvserver.limits import (
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
-from kvserver.wire.answering import StreamingCall, UnaryCall
-from kvserver.wire.awake import Awake
+from kvserver.wire.busy_poll import Awake
 from kvserver.wire.handlers import (
     HttpRouter,
     RequestHead,
@@ -37,9 +36,10 @@ from kvserver.wire.handlers import (
     UnaryMethod,
 )
 from kvserver.wire.limits import WireLimits
-from kvserver.wire.request_heads import Metadata, RoutedHead
+from kvserver.wire.request_headers import Metadata, RoutedHead
+from kvserver.wire.responses import StreamingCall, UnaryCall
 from kvserver.wire.routes import Route, Routes
-from kvserver.wire.server_machine import ServerConnection
+from kvserver.wire.server_connection import ServerConnection
 
 __all__ = [
     "GrpcServer",

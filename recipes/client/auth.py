@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Literal, TypeAlias
 
 from kvserver.proto import auth_pb2, rpc_pb2
-from recipes.client.keys import resolve
+from recipes.client.key_ranges import resolve
 from recipes.client.rpc import Rpc
 
 Access: TypeAlias = Literal["read", "write", "readwrite"]

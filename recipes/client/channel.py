@@ -1,13 +1,13 @@
 """A channel: calls over several endpoints, as if they were one server.
 
-One connection at a time carries everything (:mod:`recipes.client.pool`); when it fails, or its server has no leader,
-the next endpoint is tried, after a jittered pause once every endpoint has failed. A channel belongs to the event loop
-on which it is first used; in a forked child it begins anew.
+One connection at a time carries everything (:mod:`recipes.client.connection_pool`); when it fails, or its server has no
+leader, the next endpoint is tried, after a jittered pause once every endpoint has failed. A channel belongs to the
+event loop on which it is first used; in a forked child it begins anew.
 
 The rule for failures (the *unknown outcome* rule):
 
-- a request that surely did nothing (it never reached a server, or :mod:`recipes._base.remedies` knows what helps) is
-  sent again until its deadline;
+- a request that surely did nothing (it never reached a server, or :mod:`recipes._base.error_classification` knows what
+  helps) is sent again until its deadline;
 - a request that only reads is sent again after any failure that says "not now", until its deadline;
 - a write that was sent and not answered is never sent again: :class:`~recipes.errors.OutcomeUnknownError`.
 
@@ -26,15 +26,21 @@ from collections.abc import Callable
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryFuture
+from recipes._base.error_classification import (
+    AUTH_DISABLED_TEXT,
+    LEARNER_TEXT,
+    is_refusal,
+    wants_login,
+    wants_other_member,
+)
 from recipes._base.lifecycle import result_of
-from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, is_refusal, wants_login, wants_other_member
 from recipes.client.background import background_loop, on_background_thread
+from recipes.client.connection_pool import Pool
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
-from recipes.client.healthcheck import ServerHealthCheck
-from recipes.client.loop_end import sweep_at_end
-from recipes.client.pool import Pool
-from recipes.client.refusals import missing_right
+from recipes.client.health_check import ServerHealthCheck
+from recipes.client.loop_shutdown import sweep_at_end
+from recipes.client.permission_errors import missing_right
 from recipes.client.retry import backoff_seconds
 from recipes.client.settings import ChannelConfig
 from recipes.errors import (

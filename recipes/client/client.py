@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, NoReturn
 
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import in_seconds, whole_seconds
-from recipes._base.models import Storable, to_value
+from recipes._base.serialization import Storable, to_value
 from recipes.client.endpoints import Endpoint
-from recipes.client.keys import resolve, to_bytes
+from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.settings import ChannelConfig
 from recipes.client.tls import Tls
 from recipes.client.txn import Compare, Delete, Get, Operation, SortBy, Txn
@@ -414,7 +414,7 @@ class Client:
     async def grant_lease(
         self, ttl: int | timedelta, *, lease_id: int = 0, timeout: float | timedelta | None = None
     ) -> int:
-        """Make a lease that nobody keeps alive; see :class:`~recipes.session.Session` for one that is.
+        """Make a lease that nobody keeps alive; see :class:`~recipes.client.session.Session` for one that is.
 
         Args:
             ttl: Seconds it lives.

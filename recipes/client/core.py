@@ -8,13 +8,13 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol
 
+from recipes.client.background_cleanup import Unfinished
 from recipes.client.channel import Channel
 from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.keepalive import KeepaliveHub, background_hub
+from recipes.client.lease_reuse import SpareLeases
 from recipes.client.rpc import Rpc
 from recipes.client.settings import ChannelConfig
-from recipes.client.spare_leases import SpareLeases
-from recipes.client.unfinished import Unfinished
 from recipes.client.watch import WatchHub
 
 CANCELLED_SECONDS = 0.3

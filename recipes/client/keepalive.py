@@ -6,7 +6,7 @@ answers a request only then: where answers come late, the next request is sent j
 That clock ticks only twice a second, too coarsely for half of a short ttl: behind the proxy such a lease gets a grace.
 
 When the stream breaks, or a renewal is overdue (SUSPENDED), the stream is made again, on the next endpoint; the lease
-stays. States follow :mod:`recipes.client.clock`.
+stays. States follow :mod:`recipes.client.lease_clock`.
 
 A hub belongs to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon`` and ``close`` may be called from any thread;
 a keeper's ``notify`` is called on the hub's loop.
@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, ParamSpec
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.wire.faults import GrpcError
+from kvserver.wire.errors import GrpcError
 from recipes.client.background import end_with_process, lease_loop
-from recipes.client.clock import LeaseClock, SessionState, now
+from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, backoff_seconds
 from recipes.errors import ClientError, LeaseNotFoundError
 

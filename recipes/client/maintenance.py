@@ -17,7 +17,7 @@ from typing import BinaryIO, Literal, TypeAlias
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes._base.remedies import wants_login
+from recipes._base.error_classification import wants_login
 from recipes.client.channel import Channel
 from recipes.client.cluster import Member
 from recipes.client.rpc import Rpc

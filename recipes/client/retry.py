@@ -17,13 +17,13 @@ one and backs off::
             retry.reset()
 
 A loop that has to survive every error calls ``await retry.backoff(error)`` instead. A call whose caller should hear of
-a full store immediately passes ``on=is_outage``. :class:`recipes.session.Attempts` is a :class:`Retry` that a session
-bounds.
+a full store immediately passes ``on=is_outage``. :class:`recipes.client.session.Attempts` is a :class:`Retry` that a
+session bounds.
 
 The two predicates are defined beside the error tree, since applications use them too, and imported from here.
 
 A write of unknown outcome counts as transient, so only retry reads and idempotent writes this way. Other writes go
-through :func:`recipes.client.safe_writes.commit_once`.
+through :func:`recipes.client.idempotent_writes.commit_once`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from recipes.client.clock import now
+from recipes.client.lease_clock import now
 from recipes.errors import ClientError, is_outage, is_transient
 
 __all__ = ["BACKOFF_SECONDS_MAX", "Retry", "backoff_seconds", "is_outage", "is_transient"]

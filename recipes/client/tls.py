@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from os import PathLike
 from typing import Any, Self
 
-from kvserver.security.failures import is_authority_unknown, meaning_of
+from kvserver.security.handshake_errors import is_authority_unknown, meaning_of
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Protocol, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
-from recipes._base.models import Model, parse_model
-from recipes.client.keys import to_text
+from recipes._base.serialization import Model, parse_model
+from recipes.client.key_ranges import to_text
 
 Json: TypeAlias = "str | int | float | bool | list[Json] | dict[str, Json] | None"
 """What a JSON document can hold."""

@@ -3,7 +3,7 @@
 A :class:`WatchHub` multiplexes. Each :class:`Subscription` knows the next revision it needs; events below it are
 dropped and after any interruption the watch is created again from there, so its sink sees every event once and in
 order, over reconnects and failovers, or is told that the revision was compacted, or that the servers have another store
-than before (:mod:`recipes.client.storeidentity`). The server keeps whole revisions together, and so does the hub: a
+than before (:mod:`recipes.client.store_identity`). The server keeps whole revisions together, and so does the hub: a
 response that was split (``fragment``) is joined before it is handed on.
 
 Watches are created together, each with an id of the hub's choice. ``etcd grpc-proxy`` numbers them itself, and answers
@@ -28,11 +28,11 @@ from typing import TYPE_CHECKING
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.wire.faults import GrpcError
-from recipes._base.remedies import wants_login
+from kvserver.wire.errors import GrpcError
+from recipes._base.error_classification import wants_login
 from recipes.client.forking import keep, notice_fork, tell_after_fork
 from recipes.client.retry import backoff_seconds
-from recipes.client.storeidentity import StoreIdentity
+from recipes.client.store_identity import StoreIdentity
 from recipes.errors import (
     ClientError,
     CompactedError,

@@ -1,6 +1,6 @@
 """Configuration that changes while programs run, and is always whole and valid.
 
-- ``hot``: :class:`~recipes.config.hot.HotConfig`, what an application reads; ``follower`` keeps it current, with
+- ``hot``: :class:`~recipes.config.hot_config.HotConfig`, what an application reads; ``follower`` keeps it current, with
   ``fallback`` for a start while nothing valid is in force;
 - ``store``: :class:`~recipes.config.store.ConfigStore`, what editors use: publishing, history, diff, rollback, staged
   releases. It knows no model, so ``kvctl config`` uses it too; ``reader`` is its reading half;

@@ -20,8 +20,8 @@ import pydantic
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
-from kvserver.textfile import decode_text
-from recipes._base.models import changed_fields
+from kvserver.system.textfile import decode_text
+from recipes._base.serialization import changed_fields
 from recipes.client.types import Json
 from recipes.config.document import (
     DocumentFormat,

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
-from recipes._base.functions import called_by, check_function, leave_running, perform
+from recipes._base.callables import called_by, check_function, leave_running, perform
 from recipes.client.background import call_user_code
 from recipes.client.forking import keep
 from recipes.config.binding import Model

@@ -15,8 +15,8 @@ from typing import Literal, TypeAlias
 
 import yaml
 
-from kvserver.textfile import decode_text, typographic_hint
-from recipes.client.keys import to_text
+from kvserver.system.textfile import decode_text, typographic_hint
+from recipes.client.key_ranges import to_text
 from recipes.client.types import Json
 from recipes.config.syntax import Dumper, Loader, fence_mistake, json_mistake
 

@@ -16,7 +16,7 @@ from contextlib import aclosing, suppress
 
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.config.binding import Binding, Model, Usable, raw_of
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.reports import last_good_key, read_last_good

@@ -13,10 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
-from kvserver.textfile import decode_text
+from kvserver.system.textfile import decode_text
 from recipes._base.arguments import duration, whole_number
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import Json, KeyValue
 from recipes.config.document import (

@@ -20,7 +20,7 @@ import orjson
 
 from recipes._base.lifecycle import Condition
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes, to_text
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import Json, KeyValue

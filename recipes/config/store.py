@@ -2,7 +2,7 @@
 
 All changes compare the version they replace, so that two editors never overwrite each other: the later one gets a
 :class:`~recipes.errors.ConfigConflictError`, reads again, and decides. An answer that gets lost does no harm, the entry
-in the history tells whether the change happened (:mod:`recipes.client.safe_writes`).
+in the history tells whether the change happened (:mod:`recipes.client.idempotent_writes`).
 
 Keys and values: :mod:`recipes.config`.
 """
@@ -17,11 +17,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from kvserver.textfile import decode_text
+from kvserver.system.textfile import decode_text
 from recipes._base.arguments import author
-from recipes._base.models import Storable, to_value
+from recipes._base.serialization import Storable, to_value
 from recipes.client.background import call_user_code
-from recipes.client.safe_writes import commit_once
+from recipes.client.idempotent_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document

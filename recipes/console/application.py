@@ -18,7 +18,7 @@ from recipes.console.handlers import (
 from recipes.console.options import Options
 from recipes.console.pages import ROUTES
 from recipes.console.rendering import FOLDER
-from recipes.console.visitors import Visitors
+from recipes.console.sessions import Visitors
 
 
 def make_application(options: Options, visitors: Visitors, port: int) -> Application:

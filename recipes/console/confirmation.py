@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from recipes.console.visit import Page, Visit
-from recipes.console.wording import readable
+from recipes.console.formatting import readable
+from recipes.console.request_context import Page, Visit
 
 SURE = "sure"
 """The field with the answer."""

@@ -20,15 +20,15 @@ from tornado.iostream import StreamClosedError
 from tornado.web import HTTPError, RequestHandler, StaticFileHandler
 
 from kvserver.errors import Code
-from recipes._base.remedies import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
+from recipes._base.error_classification import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
 from recipes.client.maintenance import read_snapshot
 from recipes.client.types import Json
-from recipes.console.addresses import Query, RequestError, base_path
-from recipes.console.live import follow
+from recipes.console.live_updates import follow
 from recipes.console.options import Options, host_name
 from recipes.console.rendering import TOKEN, render
-from recipes.console.visit import Done, Page, Route, Visit
-from recipes.console.visitors import Visitor, Visitors
+from recipes.console.request_context import Done, Page, Route, Visit
+from recipes.console.sessions import Visitor, Visitors
+from recipes.console.urls import Query, RequestError, base_path
 from recipes.errors import ClientError, RecipeError, UnavailableError
 
 logger = logging.getLogger(__name__)

@@ -20,14 +20,14 @@ from tornado.simple_httpclient import HTTPTimeoutError
 
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
 from recipes.client.client import Client
-from recipes.client.clock import now
 from recipes.client.cluster import Member
 from recipes.client.endpoints import parse_endpoints
+from recipes.client.lease_clock import now
 from recipes.client.maintenance import MemberStatus
 from recipes.client.retry import is_outage
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
-from recipes.console.upkeep import Upkeep, read_upkeep
+from recipes.console.member_metrics import Upkeep, read_upkeep
 from recipes.errors import ClientError, RecipeError, UnavailableError
 from recipes.inventory.timeline import Timeline
 

@@ -1,4 +1,4 @@
-"""From a :class:`~recipes.console.visit.Page` to HTML: whole pages, and the parts of one that stay live.
+"""From a :class:`~recipes.console.request_context.Page` to HTML: whole pages, and the parts of one that stay live.
 
 Everything that a template shows is escaped; only what templates themselves say is markup.
 """
@@ -17,10 +17,10 @@ from pathlib import Path
 from tornado.escape import xhtml_escape
 from tornado.template import Loader
 
-from recipes.client.keys import to_bytes
-from recipes.console import wording
-from recipes.console.addresses import BASE64, Argument
-from recipes.console.visit import Page, Visit
+from recipes.client.key_ranges import to_bytes
+from recipes.console import formatting
+from recipes.console.request_context import Page, Visit
+from recipes.console.urls import BASE64, Argument
 
 FOLDER = Path(__file__).parent
 TOKEN = f"token-{secrets.token_hex(16)}"
@@ -63,8 +63,8 @@ def time_tag(when: str | int) -> str:
     try:
         moment = datetime.fromisoformat(when) if isinstance(when, str) else datetime.fromtimestamp(when, UTC)
     except (ValueError, OverflowError, OSError):
-        return xhtml_escape(wording.readable(str(when)))
-    return f'<time datetime="{moment.isoformat()}">{wording.moment(moment)}</time>'
+        return xhtml_escape(formatting.readable(str(when)))
+    return f'<time datetime="{moment.isoformat()}">{formatting.moment(moment)}</time>'
 
 
 def hidden(**arguments: Argument) -> str:
@@ -102,8 +102,8 @@ def render(page: Page, visit: Visit, *, notice: str = "") -> Rendered:
         "notice": notice,
         "token": TOKEN,
         "digest": DIGEST,
-        "words": wording,
-        "readable": wording.readable,
+        "words": formatting,
+        "readable": formatting.readable,
         "time": time_tag,
         **page.values,
     }

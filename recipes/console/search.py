@@ -14,7 +14,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes.client.client import Client
-from recipes.client.clock import now
+from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 
 PORTION_SECONDS = 0.12

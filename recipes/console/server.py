@@ -12,7 +12,7 @@ from tornado.netutil import bind_sockets
 from recipes.console.application import make_application
 from recipes.console.connection import Connection
 from recipes.console.options import Options
-from recipes.console.visitors import Visitors
+from recipes.console.sessions import Visitors
 
 REQUEST_BYTES_MAX = 8 * 1024 * 1024
 """A form with the largest value that the servers take, encoded."""

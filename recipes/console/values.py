@@ -11,8 +11,8 @@ from typing import Literal, TypeAlias
 from tornado.escape import xhtml_escape
 
 from recipes.config.document import DocumentFormat, read_document
+from recipes.console.formatting import readable
 from recipes.console.jsontext import lay_out
-from recipes.console.wording import readable
 
 Kind: TypeAlias = Literal["nothing", "JSON", "YAML", "TOML", "text", "protobuf", "bytes"]
 

@@ -13,10 +13,10 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO
 
-from kvserver.inputs import InputTooLargeError
-from kvserver.textfile import readable
+from kvserver.system.bounded_input import InputTooLargeError
+from kvserver.system.textfile import readable
 from recipes.ctl.core.commands import Command, UnknownCommandError
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_SUCCESS, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.invocation import Invocation, system_environ, system_streams
 from recipes.ctl.core.startup import fork_if_init, restore_locale

@@ -14,12 +14,12 @@ from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import LocateRequest
 from recipes.client.client import Client
 from recipes.errors import ClientError
-from recipes.groupsubscriber.progress import ShardProgress
-from recipes.inventory.lag import Lag, Shard, read_lags
+from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
-from recipes.inventory.work_queues import ROOT, QueueCounts, read_counts
-from recipes.queue.store import id_in
-from recipes.subscriber import TopicKeys
+from recipes.inventory.queues import ROOT, QueueCounts, read_counts
+from recipes.jobs.queue.store import id_in
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.subscriber import TopicKeys
 
 logger = logging.getLogger(__name__)
 

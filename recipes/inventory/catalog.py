@@ -14,10 +14,10 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from kvserver.proto import kv_pb2
-from recipes.client.keys import to_text
+from recipes.client.key_ranges import to_text
 from recipes.formats import Native
 from recipes.inventory.backlog import Backlog
-from recipes.inventory.layout import BULK_PARTS, KeyRole, RecipeKind, role_of
+from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import queue_of
 
 READ_PARTS = frozenset({"instances", "contenders", "shards", "lost", "policy", "count", "runs"})
@@ -54,7 +54,8 @@ class Resource:
         kind: Which of them.
         namespace: Its namespace; "" for locks and configurations.
         name: Its name.
-        parts: Its keys by part and rest (:class:`~recipes.inventory.layout.KeyRole`), in the order of their creation.
+        parts: Its keys by part and rest (:class:`~recipes.inventory.key_classifier.KeyRole`), in the order of their
+            creation.
         released_at: When its latest key went; of a lock, when the latest holder did.
         backlog: The latest count of its bulk parts.
         is_stale: Whether that may have changed since.

@@ -11,8 +11,8 @@ from collections import deque
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.client.clock import now
-from recipes.client.keys import to_text
+from recipes.client.key_ranges import to_text
+from recipes.client.lease_clock import now
 from recipes.inventory.tree import read_level
 
 SEARCH_SECONDS = 0.15

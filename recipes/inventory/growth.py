@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from recipes.client.client import Client
-from recipes.client.keys import to_text
+from recipes.client.key_ranges import to_text
 from recipes.inventory import backlog
 from recipes.inventory.backlog import Pile, read_pile, written_by
-from recipes.inventory.lag import Lag
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.consumer_lag import Lag
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
 from recipes.inventory.topics import read_progress
-from recipes.subscriber import TopicKeys
+from recipes.pubsub.subscriber import TopicKeys
 
 ABANDONED_SECONDS = 86_400
 """A consumer group without members counts as abandoned once it is this far behind, or by a thousand messages."""

@@ -1,7 +1,7 @@
 """Who holds and who waits: locks, elections, and everything that is made like them.
 
 Each contender has a leased key, ``<name>/<lease hex>`` with or without a unique part behind; the first by create
-revision holds (:mod:`recipes._parts.contender`). Such keys are recognised by naming their own lease, wherever they are.
+revision holds (:mod:`recipes.locks.contender`). Such keys are recognised by naming their own lease, wherever they are.
 What tells a lock from an election is only what people call it.
 """
 
@@ -17,7 +17,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY
 from recipes.client.client import Client
-from recipes.client.keys import resolve, to_bytes
+from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError

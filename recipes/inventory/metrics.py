@@ -15,14 +15,14 @@ from itertools import pairwise
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from recipes.client.keys import to_bytes
-from recipes.cron.missed import MISSED
-from recipes.instance import Status
-from recipes.inventory import figures
+from recipes._base.instance import Status
+from recipes.client.key_ranges import to_bytes
+from recipes.inventory import statistics
 from recipes.inventory.backlog import Pile
 from recipes.inventory.catalog import Catalog, Resource
-from recipes.inventory.layout import RecipeKind
-from recipes.inventory.survey import Survey
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.live_catalog import Survey
+from recipes.jobs.cron.missed_runs import MISSED
 
 LOCKS_MAX = 100
 """Locks with series of their own, those held longest: a lock for each customer would flood Prometheus."""
@@ -109,8 +109,8 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
             labels,
             sum(one.backlog.items.idle_consumers for one in queues if not one.is_inbox),
         )
-        yield "queue_oldest_waiting_seconds", labels, max(figures.longest_wait(one, now) for one in queues)
-        yield "queue_oldest_claim_seconds", labels, max(figures.longest_claim(one, now) for one in queues)
+        yield "queue_oldest_waiting_seconds", labels, max(statistics.longest_wait(one, now) for one in queues)
+        yield "queue_oldest_claim_seconds", labels, max(statistics.longest_claim(one, now) for one in queues)
 
 
 def _groups(catalog: Catalog, now: float) -> _Samples:
@@ -118,15 +118,15 @@ def _groups(catalog: Catalog, now: float) -> _Samples:
         for group, lag in topic.backlog.lags.items():
             labels = _labels(topic, group=group)
             yield "group_lag_messages", labels, lag.messages
-            yield "group_lag_seconds", labels, figures.lag_seconds(topic, group, now)
-            yield "group_retention_used_ratio", labels, figures.retention_used(topic, group, now)
-            yield "group_lost_messages", labels, figures.lost_messages(topic, group)
+            yield "group_lag_seconds", labels, statistics.lag_seconds(topic, group, now)
+            yield "group_retention_used_ratio", labels, statistics.retention_used(topic, group, now)
+            yield "group_lost_messages", labels, statistics.lost_messages(topic, group)
             yield "group_failed_messages", labels, topic.backlog.dead.get(group, Pile()).size
 
 
 def _services(catalog: Catalog) -> _Samples:
     for service in catalog.all(RecipeKind.SERVICE):
-        counts = figures.instances_by_status(service)
+        counts = statistics.instances_by_status(service)
         for status in Status:
             yield "service_instances", _labels(service, state=status.value), counts[status.value]
 
@@ -134,18 +134,18 @@ def _services(catalog: Catalog) -> _Samples:
 def _locks(catalog: Catalog, now: float) -> _Samples:
     locks = catalog.all(RecipeKind.LOCK)
     yield "locks", {}, len(locks)
-    for lock in heapq.nsmallest(LOCKS_MAX, locks, key=figures.held_since):
-        yield "lock_held_seconds", {"name": lock.name}, now - figures.held_since(lock)
+    for lock in heapq.nsmallest(LOCKS_MAX, locks, key=statistics.held_since):
+        yield "lock_held_seconds", {"name": lock.name}, now - statistics.held_since(lock)
         yield "lock_contenders", {"name": lock.name}, len(lock.parts["contenders"])
 
 
 def _timetables(catalog: Catalog) -> _Samples:
     for timetable in catalog.all(RecipeKind.TIMETABLE):
         labels = _labels(timetable)
-        outcomes = figures.outcomes(timetable)
+        outcomes = statistics.outcomes(timetable)
         times = [run.due for run in outcomes]
         yield "timetable_running", labels, len(timetable.parts["claims"])
-        yield "timetable_last_run_failed", labels, figures.last_run_failed(timetable)
+        yield "timetable_last_run_failed", labels, statistics.last_run_failed(timetable)
         if taken := [run.due for run in outcomes if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
         if len(times) > 1:

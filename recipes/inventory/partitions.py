@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
-from recipes.partitioner.dealer import Assignment
+from recipes.primitives.partitioner.assignor import Assignment
 
 logger = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes, to_text
-from recipes.client.listing import stream_parts
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.pagination import stream_parts
 from recipes.errors import ClientError
-from recipes.inventory.layout import KeyRole, RecipeKind, bulk_prefix, role_of, roots_of
+from recipes.inventory.key_classifier import KeyRole, RecipeKind, bulk_prefix, role_of, roots_of
 
 KeyRange = tuple[bytes, bytes]
 """A first key and an end, as requests have them: including the namespace."""

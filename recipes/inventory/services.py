@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
 from recipes.errors import WaitTimeoutError
 from recipes.formats import ROOT, Format, Native, NoInstanceRecordError
-from recipes.instance import Instance, Status
 
 ASKED_MAX = 3
 """How often an instance is asked whose record changes just then."""

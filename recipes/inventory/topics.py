@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
-from recipes.groupsubscriber.losses import lost_count
-from recipes.groupsubscriber.progress import ShardProgress
-from recipes.inventory.lag import Lag, Shard, read_lags
-from recipes.subscriber import TopicKeys
+from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.pubsub.consumer_group.lost_messages import lost_count
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.subscriber import TopicKeys
 
 
 @dataclass(frozen=True, slots=True)

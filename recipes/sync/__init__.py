@@ -95,42 +95,42 @@ if TYPE_CHECKING:
         WeightedRandom,
         ZoneFirst,
     )
-    from recipes.sync.acquirable import Acquirable
-    from recipes.sync.barrier import Barrier
+    from recipes.sync._base.lifecycle import Openable, Reader
     from recipes.sync.bridge import Event
-    from recipes.sync.cache import Cache, CacheView, Changes
-    from recipes.sync.client import Client
-    from recipes.sync.consumer import Consumer
-    from recipes.sync.counter import Counter
-    from recipes.sync.cron import Cron
-    from recipes.sync.discovery import Discovery
-    from recipes.sync.doublebarrier import DoubleBarrier, Participation
-    from recipes.sync.election import Election, Leadership
-    from recipes.sync.group import Group, GroupView, MemberChanges, Membership
-    from recipes.sync.groupsubscriber import Delivery, GroupSubscriber
-    from recipes.sync.holding import Held
-    from recipes.sync.hot import HotConfig
-    from recipes.sync.idsequence import IdSequence
-    from recipes.sync.job import Job
-    from recipes.sync.latch import CountDownLatch
-    from recipes.sync.lifecycle import Openable, Reader
-    from recipes.sync.lock import HeldLock, Lock
-    from recipes.sync.multilock import HeldLocks, MultiLock
-    from recipes.sync.once import Once
-    from recipes.sync.partitioner import Partition, Partitioner
-    from recipes.sync.queue import Queue
-    from recipes.sync.ratelimiter import RateLimiter
-    from recipes.sync.registration import Registration
-    from recipes.sync.registry import Registry
-    from recipes.sync.rwlock import ReadWriteSide, RWLock
-    from recipes.sync.semaphore import HeldPermit, Semaphore
-    from recipes.sync.session import Session
-    from recipes.sync.stm import STM, Transaction
-    from recipes.sync.store import ConfigStore
-    from recipes.sync.subscriber import Subscriber
-    from recipes.sync.topic import Topic
-    from recipes.sync.watcher import Watcher
-    from recipes.sync.work import Work, Worker, WorkJob, WorkView
+    from recipes.sync.client.client import Client
+    from recipes.sync.client.session import Session
+    from recipes.sync.client.watcher import Watcher
+    from recipes.sync.config.hot_config import HotConfig
+    from recipes.sync.config.store import ConfigStore
+    from recipes.sync.discovery.discovery import Discovery
+    from recipes.sync.discovery.registration import Registration
+    from recipes.sync.discovery.registry import Registry
+    from recipes.sync.jobs.cron.cron import Cron
+    from recipes.sync.jobs.once.once import Once
+    from recipes.sync.jobs.queue.consumer import Consumer
+    from recipes.sync.jobs.queue.job import Job
+    from recipes.sync.jobs.queue.queue import Queue
+    from recipes.sync.jobs.work.work import Work, Worker, WorkJob, WorkView
+    from recipes.sync.locks.acquirable import Acquirable
+    from recipes.sync.locks.election import Election, Leadership
+    from recipes.sync.locks.fencing import Held
+    from recipes.sync.locks.lock import HeldLock, Lock
+    from recipes.sync.locks.multilock import HeldLocks, MultiLock
+    from recipes.sync.locks.rwlock import ReadWriteSide, RWLock
+    from recipes.sync.locks.semaphore import HeldPermit, Semaphore
+    from recipes.sync.primitives.barrier import Barrier
+    from recipes.sync.primitives.cache import Cache, CacheView, Changes
+    from recipes.sync.primitives.counter import Counter
+    from recipes.sync.primitives.double_barrier import DoubleBarrier, Participation
+    from recipes.sync.primitives.group import Group, GroupView, MemberChanges, Membership
+    from recipes.sync.primitives.id_sequence import IdSequence
+    from recipes.sync.primitives.latch import CountDownLatch
+    from recipes.sync.primitives.partitioner.partitioner import Partition, Partitioner
+    from recipes.sync.primitives.rate_limiter.rate_limiter import RateLimiter
+    from recipes.sync.primitives.stm import STM, Transaction
+    from recipes.sync.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
+    from recipes.sync.pubsub.subscriber import Subscriber
+    from recipes.sync.pubsub.topic import Topic
 __all__ = [
     "STM",
     "Acquirable",
@@ -260,60 +260,60 @@ __all__ = [
     "ZoneFirst",
 ]
 _MODULES = {
-    "Acquirable": "recipes.sync.acquirable",
-    "Barrier": "recipes.sync.barrier",
-    "Cache": "recipes.sync.cache",
-    "CacheView": "recipes.sync.cache",
-    "Changes": "recipes.sync.cache",
-    "Client": "recipes.sync.client",
-    "ConfigStore": "recipes.sync.store",
-    "Consumer": "recipes.sync.consumer",
-    "CountDownLatch": "recipes.sync.latch",
-    "Counter": "recipes.sync.counter",
-    "Cron": "recipes.sync.cron",
-    "Delivery": "recipes.sync.groupsubscriber",
-    "Discovery": "recipes.sync.discovery",
-    "DoubleBarrier": "recipes.sync.doublebarrier",
-    "Election": "recipes.sync.election",
+    "Acquirable": "recipes.sync.locks.acquirable",
+    "Barrier": "recipes.sync.primitives.barrier",
+    "Cache": "recipes.sync.primitives.cache",
+    "CacheView": "recipes.sync.primitives.cache",
+    "Changes": "recipes.sync.primitives.cache",
+    "Client": "recipes.sync.client.client",
+    "ConfigStore": "recipes.sync.config.store",
+    "Consumer": "recipes.sync.jobs.queue.consumer",
+    "CountDownLatch": "recipes.sync.primitives.latch",
+    "Counter": "recipes.sync.primitives.counter",
+    "Cron": "recipes.sync.jobs.cron.cron",
+    "Delivery": "recipes.sync.pubsub.consumer_group.group_subscriber",
+    "Discovery": "recipes.sync.discovery.discovery",
+    "DoubleBarrier": "recipes.sync.primitives.double_barrier",
+    "Election": "recipes.sync.locks.election",
     "Event": "recipes.sync.bridge",
-    "Group": "recipes.sync.group",
-    "GroupSubscriber": "recipes.sync.groupsubscriber",
-    "GroupView": "recipes.sync.group",
-    "Held": "recipes.sync.holding",
-    "HeldLock": "recipes.sync.lock",
-    "HeldLocks": "recipes.sync.multilock",
-    "HeldPermit": "recipes.sync.semaphore",
-    "HotConfig": "recipes.sync.hot",
-    "IdSequence": "recipes.sync.idsequence",
-    "Job": "recipes.sync.job",
-    "Leadership": "recipes.sync.election",
-    "Lock": "recipes.sync.lock",
-    "MemberChanges": "recipes.sync.group",
-    "Membership": "recipes.sync.group",
-    "MultiLock": "recipes.sync.multilock",
-    "Once": "recipes.sync.once",
-    "Openable": "recipes.sync.lifecycle",
-    "Participation": "recipes.sync.doublebarrier",
-    "Partition": "recipes.sync.partitioner",
-    "Partitioner": "recipes.sync.partitioner",
-    "Queue": "recipes.sync.queue",
-    "RWLock": "recipes.sync.rwlock",
-    "RateLimiter": "recipes.sync.ratelimiter",
-    "ReadWriteSide": "recipes.sync.rwlock",
-    "Reader": "recipes.sync.lifecycle",
-    "Registration": "recipes.sync.registration",
-    "Registry": "recipes.sync.registry",
-    "STM": "recipes.sync.stm",
-    "Semaphore": "recipes.sync.semaphore",
-    "Session": "recipes.sync.session",
-    "Subscriber": "recipes.sync.subscriber",
-    "Topic": "recipes.sync.topic",
-    "Transaction": "recipes.sync.stm",
-    "Watcher": "recipes.sync.watcher",
-    "Work": "recipes.sync.work",
-    "WorkJob": "recipes.sync.work",
-    "WorkView": "recipes.sync.work",
-    "Worker": "recipes.sync.work",
+    "Group": "recipes.sync.primitives.group",
+    "GroupSubscriber": "recipes.sync.pubsub.consumer_group.group_subscriber",
+    "GroupView": "recipes.sync.primitives.group",
+    "Held": "recipes.sync.locks.fencing",
+    "HeldLock": "recipes.sync.locks.lock",
+    "HeldLocks": "recipes.sync.locks.multilock",
+    "HeldPermit": "recipes.sync.locks.semaphore",
+    "HotConfig": "recipes.sync.config.hot_config",
+    "IdSequence": "recipes.sync.primitives.id_sequence",
+    "Job": "recipes.sync.jobs.queue.job",
+    "Leadership": "recipes.sync.locks.election",
+    "Lock": "recipes.sync.locks.lock",
+    "MemberChanges": "recipes.sync.primitives.group",
+    "Membership": "recipes.sync.primitives.group",
+    "MultiLock": "recipes.sync.locks.multilock",
+    "Once": "recipes.sync.jobs.once.once",
+    "Openable": "recipes.sync._base.lifecycle",
+    "Participation": "recipes.sync.primitives.double_barrier",
+    "Partition": "recipes.sync.primitives.partitioner.partitioner",
+    "Partitioner": "recipes.sync.primitives.partitioner.partitioner",
+    "Queue": "recipes.sync.jobs.queue.queue",
+    "RWLock": "recipes.sync.locks.rwlock",
+    "RateLimiter": "recipes.sync.primitives.rate_limiter.rate_limiter",
+    "ReadWriteSide": "recipes.sync.locks.rwlock",
+    "Reader": "recipes.sync._base.lifecycle",
+    "Registration": "recipes.sync.discovery.registration",
+    "Registry": "recipes.sync.discovery.registry",
+    "STM": "recipes.sync.primitives.stm",
+    "Semaphore": "recipes.sync.locks.semaphore",
+    "Session": "recipes.sync.client.session",
+    "Subscriber": "recipes.sync.pubsub.subscriber",
+    "Topic": "recipes.sync.pubsub.topic",
+    "Transaction": "recipes.sync.primitives.stm",
+    "Watcher": "recipes.sync.client.watcher",
+    "Work": "recipes.sync.jobs.work.work",
+    "WorkJob": "recipes.sync.jobs.work.work",
+    "WorkView": "recipes.sync.jobs.work.work",
+    "Worker": "recipes.sync.jobs.work.work",
 }
 """Where each blocking proxy is; every other name is the one of ``recipes``."""
 

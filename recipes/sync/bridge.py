@@ -2,7 +2,7 @@
 
 One daemon thread per process runs the loop (:mod:`recipes.client.background`); another one renews leases.
 Everything of the asynchronous recipes happens there. A :class:`BlockingProxy` stands for one asynchronous object and
-has its methods, blocking; the proxies are generated (:mod:`recipes.sync.generator`).
+has its methods, blocking; the proxies are generated (``make proxies``).
 
 Rules:
 
@@ -32,13 +32,14 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.functions import ABANDONED, DRAINED, ask, called_by, check_plain, perform_blocking
-from recipes._parts.callers import blocking_caller, caller
+from recipes._base.callables import ABANDONED, DRAINED, ask, called_by, check_plain, perform_blocking
 from recipes.client.background import background_loop, on_background_thread, post, process_ends
-from recipes.client.clock import now
+from recipes.client.cancellation import in_a_hurry
 from recipes.client.forking import Origin
-from recipes.client.in_time import in_a_hurry
+from recipes.client.lease_clock import now
+from recipes.locks.owner import blocking_caller, caller
 from recipes.sync.callbacks import Lane
+from recipes.sync.proxy_table import PROXIED
 from recipes.sync.threads import run_on_thread
 
 if TYPE_CHECKING:
@@ -132,15 +133,10 @@ _proxies: dict[type, type[BlockingProxy] | None] = {}
 
 
 def _find_proxy(kind: type) -> type[BlockingProxy] | None:
-    package, _, name = kind.__module__.rpartition(".")
-    if package.split(".")[0] != "recipes":
+    if f"{kind.__module__}.{kind.__qualname__}" not in PROXIED:
         return None
-    try:
-        module = import_module(f"recipes.sync.{name}")
-    except ModuleNotFoundError:
-        return None
-    found = getattr(module, kind.__name__, None)
-    return found if isinstance(found, type) and issubclass(found, BlockingProxy) else None
+    module = import_module("recipes.sync" + kind.__module__.removeprefix("recipes"))
+    return cast("type[BlockingProxy]", getattr(module, kind.__name__))
 
 
 # calls

@@ -16,7 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from recipes._base.functions import perform_blocking
+from recipes._base.callables import perform_blocking
 from recipes.client.forking import after_fork_in_child
 
 logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from recipes._parts.callers import this_thread
 from recipes.client.forking import after_fork_in_child
+from recipes.locks.owner import this_thread
 
 IDLE_SECONDS = 2.0
 """A thread ends after so long without work, and with it what functions left in ``threading.local``."""

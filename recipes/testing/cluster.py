@@ -19,7 +19,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
 
-from kvserver.processes import child_options, set_paused, stop_process
+from kvserver.system.processes import child_options, set_paused, stop_process
 from recipes.client.client import Client
 from recipes.client.tls import Tls
 from recipes.errors import ClientError
@@ -255,7 +255,7 @@ class EmbeddedCluster:
         Raises:
             RuntimeError: nobody leads in time.
         """
-        from recipes.sync.client import Client as BlockingClient
+        from recipes.sync.client.client import Client as BlockingClient
 
         deadline = time.monotonic() + READY_SECONDS_MAX
         while time.monotonic() < deadline:

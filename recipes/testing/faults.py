@@ -11,12 +11,12 @@ from typing import overload
 
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
+from recipes.client.session import Session
 from recipes.client.types import unnamed_leases
 from recipes.errors import LeaseNotFoundError
-from recipes.session import Session
 from recipes.sync import bridge
-from recipes.sync.client import Client as BlockingClient
-from recipes.sync.session import Session as BlockingSession
+from recipes.sync.client.client import Client as BlockingClient
+from recipes.sync.client.session import Session as BlockingSession
 
 LOST_SECONDS_MAX = 10.0
 """How long :func:`expire_session` waits for the session to notice."""

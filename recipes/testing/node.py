@@ -10,7 +10,7 @@ from datetime import timedelta
 from types import TracebackType
 from urllib.parse import urlsplit
 
-from kvserver.processes import run_server_loop
+from kvserver.system.processes import run_server_loop
 from recipes.client.client import Client
 from recipes.testing.starting import start_in_thread
 

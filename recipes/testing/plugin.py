@@ -18,7 +18,7 @@ import pytest
 
 from recipes._base.environment import PREFIXES
 from recipes.client.client import Client
-from recipes.sync.client import Client as BlockingClient
+from recipes.sync.client.client import Client as BlockingClient
 from recipes.testing.cluster import EmbeddedCluster
 from recipes.testing.node import EmbeddedNode
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-from recipes.client.safe_writes import shielded
+from recipes.client.idempotent_writes import shielded
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from kvserver.api.signed_tokens import METHODS, SignedTokens, VerifyOnlyError
+from kvserver.api.jwt_tokens import METHODS, SignedTokens, VerifyOnlyError
 from kvserver.auth.store import Identity
 from kvserver.errors import StartupError
 

@@ -16,8 +16,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+from recipes._base.instance import Instance
 from recipes.formats import Native, SkyDns
-from recipes.instance import Instance
 from recipes.sync import Client, Put
 from tests.ctl.sidecar.daemons import Daemons, addresses
 from tests.support.processes import NodeProcess, free_port

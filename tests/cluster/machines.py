@@ -17,7 +17,7 @@ from typing import Any, Self
 from unittest.mock import patch
 
 from kvserver.cli import main
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.config import Config
 from recipes.sync import Client
 from tests.support.clusters import OURS

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from kvserver import limits
-from kvserver.cluster import addresses, home
-from kvserver.cluster.authorities import SAVED, read_files
-from kvserver.cluster.channel import call
-from kvserver.cluster.ledger import TrustLedger
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.bootstrap import addresses, cluster_dir
+from kvserver.cluster.bootstrap.join_channel import call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.ca import SAVED, read_files
+from kvserver.cluster.pki.trust_ledger import TrustLedger
 from kvserver.config import Config
-from kvserver.config.joining import founders_expected
+from kvserver.config.join_flags import founders_expected
 from kvserver.errors import ConfigError, DataDirError, KvError, NoLeaderError, StartupError
 from kvserver.node.service import outcome
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
@@ -74,15 +74,15 @@ async def test_with_a_size_a_name_stands_for_its_addresses() -> None:
 
 
 def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: Path) -> None:
-    files = home.Home(tmp_path)
-    files.record = home.MachineRecord(name="a", peer_urls=("http://10.0.0.4:2380",), has_plain_clients=True)
+    files = cluster_dir.Home(tmp_path)
+    files.record = cluster_dir.MachineRecord(name="a", peer_urls=("http://10.0.0.4:2380",), has_plain_clients=True)
     config = addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
     assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
 
 
 def test_a_member_of_a_secured_list_needs_its_own_certificates_until_it_has_the_cluster_s(tmp_path: Path) -> None:
-    files = home.Home(tmp_path)
-    files.record = home.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
+    files = cluster_dir.Home(tmp_path)
+    files.record = cluster_dir.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
     with pytest.raises(ConfigError, match="start it with its own ones, as before"):
         addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
 
@@ -116,7 +116,7 @@ async def test_machines_that_crash_before_and_after_every_kind_of_write_found_on
                 continue
 
     monkeypatch.setattr(limits, "JOIN_PAUSE_SECONDS_MAX", 0.1)
-    monkeypatch.setattr(home, "replace_file", crashing)
+    monkeypatch.setattr(cluster_dir, "replace_file", crashing)
     with Machines(tmp_path, start=False) as machines:
         machines.add("spare")
         servers = [Server(machine.config()) for machine in machines]
@@ -155,7 +155,7 @@ async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
         config = machines["m1"].config()
         async with Server(config):
             pass
-        files = home.Home(config.data_path)
+        files = cluster_dir.Home(config.data_path)
         files.load()
         files.save(replace(files.record, is_removed=True))
         starting = asyncio.create_task(Server(config).start())
@@ -186,7 +186,7 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
             url = f"https://{m1.peer_address}"
             with pytest.raises(KvError, match="a join token does not allow"):
                 await call(url, JoinToken.read(machines.token_file), request)
-            await call(url, home.Home(m1.data_dir).operator_token(), request)
+            await call(url, cluster_dir.Home(m1.data_dir).operator_token(), request)
             machines.token_file.write_text(token.text())
             with pytest.raises(ConfigError, match="names another authority"):
                 await Server(spare.config()).start()

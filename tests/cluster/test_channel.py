@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cluster.channel import Answerer, Json, NoAnswerError, call
-from kvserver.cluster.tokens import JoinToken, Verifier
+from kvserver.cluster.bootstrap.join_channel import Answerer, Json, NoAnswerError, call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.errors import ConfigError, KvError
 from kvserver.web.listener import Listener
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cluster.home import Home, MachineRecord
+from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
 from kvserver.config import Config
 from kvserver.errors import MemberFencedError
 from kvserver.server import Server

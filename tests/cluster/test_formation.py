@@ -1,4 +1,4 @@
-"""What a machine says when it cannot found. That founding is safe is shown by ``tests.sim.forming``."""
+"""What a machine says when it cannot found. That founding is safe is shown by ``tests.campaigns.sim.forming``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvserver.cluster.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Standing, Wait
+from kvserver.cluster.bootstrap.formation import Applicant, Charter, Formation, Found, Hindrance, Join, Standing, Wait
 
 A, B, C, D = (Applicant(number, name, (f"https://{name}",)) for number, name in enumerate("abcd", 1))
 CHARTER = Charter((1 << 64) - 1, (A, B, C))

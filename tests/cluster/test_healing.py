@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from kvserver import errors
-from kvserver.cluster.formation import Applicant
-from kvserver.cluster.healing import Healer
+from kvserver.cluster.autopilot.healer import Healer
+from kvserver.cluster.bootstrap.formation import Applicant
 from kvserver.errors import Code, KvError
-from kvserver.node.core import formats, leader_calls
+from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.membership import promotion, removal
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
 from kvserver.proto.rpc_pb2 import Member
@@ -31,10 +31,10 @@ class Tended:
         self.follower, self.victim = self.cluster.followers()
         for one in self.cluster.members:
             named = Member(ID=one, name=f"m{one}").SerializeToString()
-            self.leader.engine.propose(formats.MEMBER_PUBLISH, named, None, None)
+            self.leader.engine.propose(log_records.MEMBER_PUBLISH, named, None, None)
         self.now = 0.0
         self.healers = {one: self._healer(shell) for one, shell in self.cluster.members.items()}
-        self.leader.engine.propose(formats.SETTINGS, formats.encode_settings({"token": "one"}), None, None)
+        self.leader.engine.propose(log_records.SETTINGS, log_records.encode_settings({"token": "one"}), None, None)
         self.wait(1)
 
     def _healer(self, shell: Shell) -> Healer:
@@ -209,8 +209,8 @@ def test_a_voter_that_returns_beside_its_successor_is_told(tended: Tended) -> No
 def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:
     learner = tended.join(spare(4))
     for token, is_learner in ((None, True), ("one", False)):
-        settings = formats.encode_settings({"token": token, "size": None})
-        tended.leader.engine.propose(formats.SETTINGS, settings, None, None)
+        settings = log_records.encode_settings({"token": token, "size": None})
+        tended.leader.engine.propose(log_records.SETTINGS, settings, None, None)
         tended.wait(1)
         assert learner.service.is_learner == is_learner
 
@@ -362,7 +362,9 @@ def test_a_lost_majority_is_told(tended: Tended) -> None:
 
 
 def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
-    tended.leader.engine.propose(formats.SETTINGS, formats.encode_settings({"token": None, "size": None}), None, None)
+    tended.leader.engine.propose(
+        log_records.SETTINGS, log_records.encode_settings({"token": None, "size": None}), None, None
+    )
     assert "kvserver token create" in refusal(tended.resize(5), Code.FAILED_PRECONDITION)
     assert tended.report() == ReportResponse()
 

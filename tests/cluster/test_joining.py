@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.cluster.authorities import KEYS, SAVED, Authorities, read_files
-from kvserver.cluster.home import Home
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.ca import KEYS, SAVED, Authorities, read_files
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of, exported, kvserver

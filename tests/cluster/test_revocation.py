@@ -12,12 +12,12 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.cluster import upkeep
-from kvserver.cluster.authorities import Authorities, new_authorities
-from kvserver.cluster.home import Home
+from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.ca import Authorities, new_authorities
+from kvserver.cluster.pki import cert_renewer
 from kvserver.server import Server
+from tests.bbolt.stores import file_of, store_of
 from tests.cluster.machines import JoiningProcess, Machines, kvserver
-from tests.interop.stores import file_of, store_of
 from tests.support.waiting import SECONDS_MAX, eventually
 
 
@@ -72,7 +72,7 @@ def test_replaying_an_older_list_does_not_shorten_the_file(tmp_path: Path) -> No
     home.create()
     older, newer = Authorities(files).revoke([1]), Authorities(files).revoke([1, 2])
     for applied, stored in ((older, older), (newer, newer), (older, newer)):
-        upkeep.Upkeep.store_revocations(Mock(home=home, ledger=Mock(authorities=applied.copy)))
+        cert_renewer.Upkeep.store_revocations(Mock(home=home, ledger=Mock(authorities=applied.copy)))
         assert home.read(*stored) == stored
 
 
@@ -95,7 +95,7 @@ async def test_a_restored_cluster_revokes_renewals_that_it_never_saw(tmp_path: P
         home.load()
         before = home.read("admin.crt")
         (machine.home / "console.crt").unlink()  # makes a renewal due
-        upkeep.renew_alone(config, home)
+        cert_renewer.renew_alone(config, home)
         assert home.read("admin.crt") != before
         shutil.copytree(machine.home, lost)
         shutil.rmtree(machine.data_dir)

@@ -13,12 +13,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.cluster import healing, upkeep
-from kvserver.cluster.channel import call
-from kvserver.cluster.home import Home
-from kvserver.cluster.ledger import TrustLedger
-from kvserver.cluster.policy import HealingTimes
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.autopilot import healer
+from kvserver.cluster.autopilot.policy import HealingTimes
+from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.join_channel import call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.pki import cert_renewer
+from kvserver.cluster.pki.trust_ledger import TrustLedger
 from kvserver.config import Config
 from kvserver.node.service import outcome
 from kvserver.proto.healing_pb2 import ResizeRequest
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def quick_healing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(healing, "HealingTimes", partial(HealingTimes, well_seconds=0.2))
+    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, well_seconds=0.2))
 
 
 @pytest.fixture
@@ -69,7 +70,7 @@ async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> N
 async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(healing, "HealingTimes", partial(HealingTimes, well_seconds=3600))
+    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, well_seconds=3600))
     with Machines(tmp_path, 1, start=False) as machines:
         spares = [machines.add("m2"), machines.add("m3")]
         health = partial(kvctl, spares[0], "endpoint", "health", "--command-timeout=60s", "--dial-timeout=60s")
@@ -99,14 +100,14 @@ async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) 
 async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    begin, looks = TrustLedger.begin, Mock(wraps=upkeep.renew_alone)
+    begin, looks = TrustLedger.begin, Mock(wraps=cert_renewer.renew_alone)
 
     async def begin_late(ledger: TrustLedger, settings: Mapping[str, str | None]) -> None:
         looks.reset_mock()
         await eventually(lambda: looks.call_count >= 2)
         await begin(ledger, settings)
 
-    monkeypatch.setattr(upkeep, "renew_alone", looks)
+    monkeypatch.setattr(cert_renewer, "renew_alone", looks)
     monkeypatch.setattr(TrustLedger, "begin", begin_late)
     with Machines(tmp_path, 1, start=False) as machines:
         async with serving(machines):

@@ -19,14 +19,14 @@ import pytest_asyncio
 from cryptography import x509
 
 from kvserver import limits
-from kvserver.cluster import upkeep
-from kvserver.cluster.authorities import SAVED, Authorities, new_authorities, read_files
-from kvserver.cluster.channel import Json, call
-from kvserver.cluster.formation import Applicant
-from kvserver.cluster.home import Home, MachineRecord
-from kvserver.cluster.policy import wanted_size
-from kvserver.cluster.registrar import Registrar
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.autopilot.policy import wanted_size
+from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.formation import Applicant
+from kvserver.cluster.bootstrap.join_channel import Json, call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.ca import SAVED, Authorities, new_authorities, read_files
+from kvserver.cluster.join_server import Registrar
+from kvserver.cluster.pki import cert_renewer
 from kvserver.config import Config
 from kvserver.errors import ConfigError, KvError, StartupError
 from kvserver.node.core import leader_calls
@@ -192,7 +192,7 @@ async def test_a_clients_files_do_not_overwrite_authorities(pair: Pair, tmp_path
 def days_later(days: int, *modules: ModuleType) -> Iterator[None]:
     clock = Mock(now=lambda zone: datetime.now(zone) + timedelta(days=days))
     with pytest.MonkeyPatch.context() as patches:
-        for module in modules or (upkeep, issuing):
+        for module in modules or (cert_renewer, issuing):
             patches.setattr(module, "datetime", clock)
         yield
 
@@ -203,7 +203,7 @@ async def test_a_spare_whose_clock_is_ahead_says_so_and_renews_once(
 ) -> None:
     caplog.set_level(logging.INFO)
     pair.voter_server._attendant._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
-    with patch.object(upkeep, "renew_alone") as looks, days_later(300, upkeep):
+    with patch.object(cert_renewer, "renew_alone") as looks, days_later(300, cert_renewer):
         await eventually(lambda: "renewed the certificates" in caplog.text)
         looks.reset_mock()
         await eventually(lambda: looks.call_count >= 3)
@@ -216,14 +216,14 @@ def voter(tmp_path: Path) -> Home:
     home = Home(tmp_path)
     home.create()
     home.write(new_authorities(1))
-    upkeep.renew_alone(Config(), home)
+    cert_renewer.renew_alone(Config(), home)
     return home
 
 
 def renews(home: Home, day: int) -> bool:
     before = home.read("member.crt")
     with days_later(day):
-        upkeep.renew_alone(Config(), home)
+        cert_renewer.renew_alone(Config(), home)
     return home.read("member.crt") != before
 
 
@@ -242,7 +242,7 @@ def test_an_authority_that_has_ended_says_so(voter: Home) -> None:
 
 def test_a_member_whose_ca_has_expired_still_starts(voter: Home, caplog: pytest.LogCaptureFixture) -> None:
     with days_later(AUTHORITY_DAYS + 1):
-        upkeep.renew_at_start(Config(), voter)
+        cert_renewer.renew_at_start(Config(), voter)
     assert "the authority's certificate has expired" in caplog.text
 
 
@@ -251,7 +251,7 @@ def test_cas_made_with_a_clock_that_was_ahead_work_once_it_is_corrected(tmp_path
     home.create()
     with days_later(100):
         home.write(new_authorities(1))
-        upkeep.renew_alone(Config(), home)
+        cert_renewer.renew_alone(Config(), home)
     assert renews(home, 0)
     for name in ("members-ca.crt", "clients-ca.crt", "member.crt", "admin.crt"):
         assert x509.load_pem_x509_certificate((home.path / name).read_bytes()).not_valid_before_utc < datetime.now(UTC)

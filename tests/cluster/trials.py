@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager, redirect_stdout
 from functools import partial
 from pathlib import Path
 
-from kvserver.cluster.home import MachineRecord
+from kvserver.cluster.bootstrap.cluster_dir import MachineRecord
 from tests.cluster.disk_trials import DISK_TRIALS
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.namespaces import HOSTS, UNSHARE, become_router, cut, wired

@@ -11,7 +11,7 @@ import pytest
 
 from kvserver.mvcc.ranges import run
 from recipes.ctl.cli import main
-from tests.interop.stores import file_of, store_of
+from tests.bbolt.stores import file_of, store_of
 from tests.support.etcd import OLD, newest
 
 

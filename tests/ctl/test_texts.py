@@ -13,11 +13,11 @@ from kvserver.proto import auth_pb2, rpc_pb2
 from recipes.ctl.cli import main
 from recipes.ctl.core import gotext
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.gotext import quote, unquote
 from recipes.ctl.core.printers.simple import SimplePrinter
-from recipes.ctl.core.scanning import scan_comparison, split_words
+from recipes.ctl.core.tokenizer import scan_comparison, split_words
 from recipes.ctl.core.transport import CallError, Target
 from recipes.ctl.etcdctl.txn import parse_compare, parse_operation
 from recipes.ctl.tree import build

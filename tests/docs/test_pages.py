@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.certificates import parser as cert_parser
 from kvserver.cluster.commands import restore_parser, token_parser
+from kvserver.commands.cert import parser as cert_parser
 from kvserver.config import Config
 from recipes.ctl.tree import build
 from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, pages, with_code

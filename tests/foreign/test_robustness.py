@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.proto.rpc_pb2 import PutRequest
 from kvserver.raft import Entry
 from recipes.sync import Client
@@ -22,11 +22,11 @@ PASSED = dict.fromkeys(CHECKS, "Success")
 
 
 def entry(term: int, index: int, data: bytes) -> tuple[int, bytes]:
-    return formats.ENTRIES, formats.encode_entries([Entry(term, index, 0, data)])[0]
+    return log_records.ENTRIES, log_records.encode_entries([Entry(term, index, 0, data)])[0]
 
 
 def installed(term: int, index: int) -> tuple[int, bytes]:
-    return formats.SNAPSHOT_INSTALLED, formats.encode_marker(index, term)
+    return log_records.SNAPSHOT_INSTALLED, log_records.encode_marker(index, term)
 
 
 def test_the_history_leaves_out_what_a_deposed_leader_wrote_even_in_a_higher_term() -> None:

@@ -14,9 +14,9 @@ from random import Random
 import grpc
 
 from kvserver.proto import rpc_pb2
-from tests.faults.campaign import random_request
-from tests.faults.checker import Call, Put, Request
-from tests.faults.client import Api, perform, record
+from tests.campaigns.faults.campaign import random_request
+from tests.campaigns.faults.checker import Call, Put, Request
+from tests.campaigns.faults.client import Api, perform, record
 from tests.support.channels import is_reached
 
 LEASE_SECONDS = 300

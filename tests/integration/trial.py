@@ -7,8 +7,8 @@
         trial.wait_for_writes(100)
         trial.judge()
 
-The judgement (``tests.faults.checker``): every acknowledged call agrees with the log and with real time, every watcher
-got exactly the log, members hold the same history by their hashes, leases that were renewed are there.
+The judgement (``tests.campaigns.faults.checker``): every acknowledged call agrees with the log and with real time,
+every watcher got exactly the log, members hold the same history by their hashes, leases that were renewed are there.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ import grpc
 
 from kvserver.proto import rpc_pb2
 from recipes.testing.network import Network
-from tests.faults.campaign import ALL
-from tests.faults.checker import Call, Event, Request, check, check_watch
-from tests.faults.client import Api, Watcher, perform, read_log, record
+from tests.campaigns.faults.campaign import ALL
+from tests.campaigns.faults.checker import Call, Event, Request, check, check_watch
+from tests.campaigns.faults.client import Api, Watcher, perform, read_log, record
 from tests.integration.clients import Clients
 from tests.support.channels import is_reached
 from tests.support.clusters import ClusterProcesses, MemberProcess

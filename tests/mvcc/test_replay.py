@@ -11,7 +11,7 @@ from kvserver.mvcc import Store
 from kvserver.mvcc.replay import replay_puts
 from kvserver.mvcc.requests import apply_put
 from kvserver.proto.rpc_pb2 import PutRequest
-from tests.interop.stores import Operation, operations, same, store_of
+from tests.bbolt.stores import Operation, operations, same, store_of
 
 requests = st.lists(
     st.builds(

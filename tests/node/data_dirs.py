@@ -25,7 +25,7 @@ from typing import Any
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from kvserver.cluster.tokens import JoinToken
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.proto import rpc_pb2 as pb
 from tests.released.checkout import server
 from tests.support.clusters import ClusterProcesses, MemberProcess

@@ -15,7 +15,7 @@ from google.protobuf.message import Message as Request
 from kvserver.config import Config
 from kvserver.errors import KvError
 from kvserver.mvcc.txn import Txn
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member as ClusterMember
 from kvserver.node.core.persistence import LogWrite, SnapshotOrder
 from kvserver.node.core.response_headers import HeaderEncoder
@@ -23,8 +23,8 @@ from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Result, Transport, whole
 from kvserver.node.service import NodeService
+from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import encode_identity
-from kvserver.node.start.founding import Identity
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Entry, HardState, Message, MessageType
 from kvserver.storage import Position, SnapshotInfo, Wal
@@ -48,13 +48,13 @@ SETTINGS = EngineSettings(
 )
 
 _KINDS = {
-    pb.PutRequest: formats.PUT,
-    pb.DeleteRangeRequest: formats.DELETE_RANGE,
-    pb.TxnRequest: formats.TXN,
-    pb.CompactionRequest: formats.COMPACT,
-    pb.LeaseGrantRequest: formats.LEASE_GRANT,
-    pb.LeaseRevokeRequest: formats.LEASE_REVOKE,
-    pb.AlarmRequest: formats.ALARM,
+    pb.PutRequest: log_records.PUT,
+    pb.DeleteRangeRequest: log_records.DELETE_RANGE,
+    pb.TxnRequest: log_records.TXN,
+    pb.CompactionRequest: log_records.COMPACT,
+    pb.LeaseGrantRequest: log_records.LEASE_GRANT,
+    pb.LeaseRevokeRequest: log_records.LEASE_REVOKE,
+    pb.AlarmRequest: log_records.ALARM,
 }
 
 
@@ -272,22 +272,24 @@ class Shell(Member):
     def durable_entries(self) -> list[Entry]:
         """The entries written so far; later ones replace earlier ones."""
         entries: dict[int, Entry] = {}
-        for payload in self._records(formats.ENTRIES):
-            entries.update({entry.index: entry for entry in formats.decode_entries(payload)})
+        for payload in self._records(log_records.ENTRIES):
+            entries.update({entry.index: entry for entry in log_records.decode_entries(payload)})
         return [entries[index] for index in sorted(entries)]
 
     def durable_hard_state(self) -> HardState:
         """The last hard state written."""
         return [
-            formats.decode_hard_state(payload) for kind, payload in self.driver.durable if kind == formats.HARD_STATE
+            log_records.decode_hard_state(payload)
+            for kind, payload in self.driver.durable
+            if kind == log_records.HARD_STATE
         ][-1]
 
     def markers(self) -> list[int]:
         """The indexes of the snapshots that count."""
         return [
-            formats.decode_marker(payload)[0]
+            log_records.decode_marker(payload)[0]
             for kind, payload in self.driver.durable
-            if kind == formats.SNAPSHOT_MARKER
+            if kind == log_records.SNAPSHOT_MARKER
         ]
 
     def value(self, key: bytes) -> bytes | None:

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from kvserver.errors import DataDirError, StartupError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
+from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import DataDir, open_data_dir
-from kvserver.node.start.founding import Identity
 from kvserver.raft import Entry, HardState
 from tests.support.simfs import Fault, SimFileSystem
 
@@ -29,7 +29,7 @@ def start(fs: SimFileSystem) -> DataDir:
 
 def entries(first: int, last: int, term: int) -> list[tuple[int, bytes]]:
     some = [Entry(term, index, 0, b"%d" % index) for index in range(first, last + 1)]
-    return [(formats.ENTRIES, payload) for payload in formats.encode_entries(some)]
+    return [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(some)]
 
 
 def write(data_dir: DataDir, *payloads: tuple[int, bytes]) -> None:
@@ -41,8 +41,12 @@ def install(data_dir: DataDir, index: int, term: int) -> None:
     writer = data_dir.snapshotter.create(index, term)
     writer.write(b"state")
     writer.commit()
-    hard_state = formats.encode_hard_state(HardState(term, 0, index))
-    write(data_dir, (formats.SNAPSHOT_INSTALLED, formats.encode_marker(index, term)), (formats.HARD_STATE, hard_state))
+    hard_state = log_records.encode_hard_state(HardState(term, 0, index))
+    write(
+        data_dir,
+        (log_records.SNAPSHOT_INSTALLED, log_records.encode_marker(index, term)),
+        (log_records.HARD_STATE, hard_state),
+    )
 
 
 def close(data_dir: DataDir) -> None:
@@ -134,7 +138,7 @@ def test_later_records_replace_earlier_entries_in_any_segment(seed: int) -> None
     writer = before.snapshotter.create(index, term)
     writer.write(b"state")
     writer.commit()
-    write(before, (formats.SNAPSHOT_MARKER, formats.encode_marker(index, term)))
+    write(before, (log_records.SNAPSHOT_MARKER, log_records.encode_marker(index, term)))
     assert before.wal.segment_count > 3
     close(before)
     assert [(entry.index, entry.term) for entry in start(fs).entries] == expected[index:]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import io
 
-from kvserver.interop.contents import Contents
+from kvserver.bbolt.contents import Contents
 from kvserver.mvcc import Store
 from kvserver.mvcc.ranges import run
-from kvserver.node.core.database import DatabaseStream
+from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import new_machine

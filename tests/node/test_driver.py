@@ -7,15 +7,15 @@ from collections.abc import Generator, Mapping, Sequence
 import pytest
 
 from kvserver.config import Config
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member as ClusterMember
 from kvserver.node.core.membership import addition
 from kvserver.node.core.transport import Alone
 from kvserver.node.shell.driver import Driver
 from kvserver.proto.rpc_pb2 import PutRequest
 from kvserver.raft import Entry, Message, MessageType
-from tests.faults.checker import Put, Request
-from tests.faults.member import Member
+from tests.campaigns.faults.checker import Put, Request
+from tests.campaigns.faults.member import Member
 from tests.support import member as support
 from tests.support.simfs import SimFileSystem
 
@@ -48,7 +48,7 @@ def test_who_asks_during_long_work_waits_for_one_slice_of_it() -> None:
     member.turn()
     assert member.work()
     put = PutRequest(key=b"k")
-    member.engine.propose(formats.PUT, put.SerializeToString(), put, lambda result: done.append("put"))
+    member.engine.propose(log_records.PUT, put.SerializeToString(), put, lambda result: done.append("put"))
     assert member.work()
     assert done == ["slice", "put", "slice"]
     member.settle()
@@ -119,7 +119,7 @@ def test_a_put_on_one_member_takes_a_pass_to_write_it_and_a_pass_to_apply_it(
     monkeypatch.setattr(member.engine, "ready", lambda: passes.append(None) or ready())
     answers: list[object] = []
     put = PutRequest(key=b"k")
-    member.engine.propose(formats.PUT, put.SerializeToString(), put, answers.append)
+    member.engine.propose(log_records.PUT, put.SerializeToString(), put, answers.append)
     member.settle()
     assert len(answers) == 1
     assert len(passes) == 2

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from kvserver import errors, limits
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import MEMBER, Shell, Ticket, depose, failed, put
 
@@ -42,8 +42,8 @@ def test_what_arrives_while_a_write_is_outstanding_goes_into_the_next_one() -> N
     shell.turns()
     assert shell.answered[-1] is first
     assert shell.writing is not None
-    (payload,) = [payload for kind, payload in shell.writing.records if kind == formats.ENTRIES]
-    assert [entry.data for entry in formats.decode_entries(payload)] == [shell.data_of(ticket) for ticket in rest]
+    (payload,) = [payload for kind, payload in shell.writing.records if kind == log_records.ENTRIES]
+    assert [entry.data for entry in log_records.decode_entries(payload)] == [shell.data_of(ticket) for ticket in rest]
     shell.written()
     shell.turns()
     assert shell.driver.writes - writes == 2

@@ -8,12 +8,12 @@ import pytest
 
 from kvserver.config import Config
 from kvserver.errors import DataDirError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member, addition
 from kvserver.node.start.assembly import assemble
+from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import encode_identity
-from kvserver.node.start.founding import Identity
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Entry, EntryType, HardState
 from kvserver.storage import Wal
@@ -27,8 +27,8 @@ def write_log(entries: list[Entry], hard_state: HardState) -> SimFileSystem:
     fs = SimFileSystem()
     wal = Wal.create(fs, "/data/member/wal", encode_identity(Identity(9, 2, FOUNDERS)))
     assert not list(wal.replay())
-    written = [(formats.ENTRIES, payload) for payload in formats.encode_entries(entries)] if entries else []
-    wal.write([*written, (formats.HARD_STATE, formats.encode_hard_state(hard_state))])
+    written = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(entries)] if entries else []
+    wal.write([*written, (log_records.HARD_STATE, log_records.encode_hard_state(hard_state))])
     wal.close()
     return fs
 
@@ -62,7 +62,7 @@ def founding(*more: Entry) -> list[Entry]:
 
 
 def put(index: int, key: bytes) -> Entry:
-    return Entry(2, index, EntryType.NORMAL, formats.PUT + pb.PutRequest(key=key, value=b"v").SerializeToString())
+    return Entry(2, index, EntryType.NORMAL, log_records.PUT + pb.PutRequest(key=key, value=b"v").SerializeToString())
 
 
 def test_a_forced_member_leads_alone_and_keeps_even_what_it_did_not_know_committed() -> None:

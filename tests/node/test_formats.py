@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver import limits
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.raft import Entry, HardState
 
 
@@ -29,31 +29,31 @@ def fields(entries: list[Entry]) -> list[tuple[int, int, int, bytes]]:
 
 @given(batches())
 def test_entries_come_back(batch: list[Entry]) -> None:
-    decoded = [entry for payload in formats.encode_entries(batch) for entry in formats.decode_entries(payload)]
+    decoded = [entry for payload in log_records.encode_entries(batch) for entry in log_records.decode_entries(payload)]
     assert fields(decoded) == fields(batch)
 
 
 @given(batches(), st.data())
 def test_a_shortened_record_is_refused(batch: list[Entry], data: st.DataObject) -> None:
-    payload = formats.encode_entries(batch)[0]
+    payload = log_records.encode_entries(batch)[0]
     cut = data.draw(st.integers(0, len(payload) - 1))
-    with pytest.raises(formats.RecordError):
-        formats.decode_entries(payload[:cut])
+    with pytest.raises(log_records.RecordError):
+        log_records.decode_entries(payload[:cut])
 
 
 @given(batches())
 def test_the_span_is_that_of_the_entries(batch: list[Entry]) -> None:
-    for payload in formats.encode_entries(batch):
-        decoded = formats.decode_entries(payload)
-        assert formats.entries_span(payload) == (decoded[0].index, decoded[-1].index)
+    for payload in log_records.encode_entries(batch):
+        decoded = log_records.decode_entries(payload)
+        assert log_records.entries_span(payload) == (decoded[0].index, decoded[-1].index)
 
 
 def test_hard_state_and_marker_come_back_and_refuse_other_lengths() -> None:
     state = HardState(3, 2**63 + 5, 99)
-    assert formats.decode_hard_state(formats.encode_hard_state(state)) == state
-    assert formats.decode_marker(formats.encode_marker(12, 3)) == (12, 3)
-    for decode in (formats.decode_hard_state, formats.decode_marker):
-        with pytest.raises(formats.RecordError, match="expected"):
+    assert log_records.decode_hard_state(log_records.encode_hard_state(state)) == state
+    assert log_records.decode_marker(log_records.encode_marker(12, 3)) == (12, 3)
+    for decode in (log_records.decode_hard_state, log_records.decode_marker):
+        with pytest.raises(log_records.RecordError, match="expected"):
             decode(b"short")
 
 
@@ -61,25 +61,31 @@ def test_a_batch_larger_than_a_record_becomes_several(monkeypatch: pytest.Monkey
     monkeypatch.setattr(limits, "ENTRIES_RECORD_BYTES_MAX", 1000)
     batch = [Entry(3, index, 0, bytes([index]) * (900 if index == 7 else 300)) for index in range(1, 14)]
     batch.append(Entry(3, 14, 0, bytes(2000)))
-    payloads = formats.encode_entries(batch)
-    assert fields([entry for payload in payloads for entry in formats.decode_entries(payload)]) == fields(batch)
-    assert all(len(payload) < 1100 or len(formats.decode_entries(payload)) == 1 for payload in payloads)
+    payloads = log_records.encode_entries(batch)
+    assert fields([entry for payload in payloads for entry in log_records.decode_entries(payload)]) == fields(batch)
+    assert all(len(payload) < 1100 or len(log_records.decode_entries(payload)) == 1 for payload in payloads)
 
 
 def test_a_named_proposal_says_who_asks() -> None:
     for user in ("ann", "\u00e9" * 40_000):
-        data = formats.encode_name(user, 1 << 40) + formats.PUT + b"request"
-        assert formats.decode_name(data) == (user, 1 << 40, formats.PUT + b"request")
-        assert formats.is_forwardable(data)
+        data = log_records.encode_name(user, 1 << 40) + log_records.PUT + b"request"
+        assert log_records.decode_name(data) == (user, 1 << 40, log_records.PUT + b"request")
+        assert log_records.is_forwardable(data)
         for cut in (1, 5, 12, 14, len(data) - 8):
-            with pytest.raises(formats.RecordError):
-                formats.decode_name(data[:cut])
-            assert not formats.is_forwardable(data[:cut])
-    assert formats.decode_name(formats.CLUSTER + formats.PUT) == ("", 0, formats.PUT)
+            with pytest.raises(log_records.RecordError):
+                log_records.decode_name(data[:cut])
+            assert not log_records.is_forwardable(data[:cut])
+    assert log_records.decode_name(log_records.CLUSTER + log_records.PUT) == ("", 0, log_records.PUT)
 
 
 def test_only_what_any_member_may_propose_is_forwarded() -> None:
-    for kind in (formats.CLUSTER_VERSION, formats.TOKENS_ENDED, formats.FORWARDED, formats.NAMED, b"\x7f"):
-        assert not formats.is_forwardable(kind + b"x")
-        assert not formats.is_forwardable(formats.CLUSTER + kind + b"x")
-    assert formats.is_forwardable(formats.LOGIN + b"x")
+    for kind in (
+        log_records.CLUSTER_VERSION,
+        log_records.TOKENS_ENDED,
+        log_records.FORWARDED,
+        log_records.NAMED,
+        b"\x7f",
+    ):
+        assert not log_records.is_forwardable(kind + b"x")
+        assert not log_records.is_forwardable(log_records.CLUSTER + kind + b"x")
+    assert log_records.is_forwardable(log_records.LOGIN + b"x")

@@ -7,7 +7,7 @@ import pytest
 from kvserver.config import Config
 from kvserver.errors import ConfigError
 from kvserver.node.core.membership import Member
-from kvserver.node.start.founding import (
+from kvserver.node.start.bootstrap import (
     ClusterView,
     Identity,
     check_place,

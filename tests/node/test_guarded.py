@@ -14,7 +14,7 @@ from kvserver.auth.store import READ, READWRITE
 from kvserver.auth.tokens import digest_of
 from kvserver.errors import Code, KvError
 from kvserver.mvcc.txn import Txn
-from kvserver.node.users import EnabledMeanwhileError, asking
+from kvserver.node.authorization import EnabledMeanwhileError, asking
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission, UserAddOptions
 from kvserver.wire.server import StreamMethod, UnaryMethod

@@ -12,19 +12,19 @@ from typing import cast
 import pytest
 
 from kvserver.auth.store import AuthState
+from kvserver.bbolt.buckets import Surroundings
 from kvserver.config import Config
 from kvserver.errors import DataDirError
-from kvserver.interop.buckets import Surroundings
 from kvserver.mvcc import Store
 from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.start.assembly import assemble
-from kvserver.node.start.founding import Identity
+from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.initial_snapshot import UNFINISHED_SUFFIX, InitialSnapshot, make_data_dir
 from kvserver.proto.auth_pb2 import User, UserAddOptions
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmMember
-from kvserver.runtime import system_rng
 from kvserver.storage import File, OsFileSystem
-from tests.interop.stores import file_of, store_of
+from kvserver.system.runtime import system_rng
+from tests.bbolt.stores import file_of, store_of
 
 STORE = store_of([("put", b"%d" % number, b"v" * 300) for number in range(500)])
 STATE = Surroundings(

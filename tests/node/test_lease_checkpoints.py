@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvserver import limits
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import FORMAT_4_VERSION
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster, running
@@ -34,7 +34,7 @@ def renew(shell: Shell) -> Ticket:
 
 
 def checkpoint_entries(shell: Shell) -> int:
-    return sum(entry.data[:1] == formats.LEASE_CHECKPOINT for entry in shell.durable_entries())
+    return sum(entry.data[:1] == log_records.LEASE_CHECKPOINT for entry in shell.durable_entries())
 
 
 def cluster_with_lease(ttl: int) -> tuple[Cluster, Shell]:
@@ -160,7 +160,7 @@ def test_a_checkpoint_never_reaches_a_new_lease_with_the_same_id() -> None:
     grant(shell, LEASE, 20)
     shell.ticks(50)
     revoke = pb.LeaseRevokeRequest(ID=LEASE)
-    shell.engine.propose(formats.CLUSTER + formats.LEASE_REVOKE, revoke.SerializeToString(), revoke, None)
+    shell.engine.propose(log_records.CLUSTER + log_records.LEASE_REVOKE, revoke.SerializeToString(), revoke, None)
     shell.propose(pb.LeaseGrantRequest(ID=LEASE, TTL=20))
     shell.engine.lease_checkpoints.before_shutdown()
     shell.settle()

@@ -10,11 +10,11 @@ import pytest
 
 from kvserver import limits
 from kvserver.config import Config
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.log_bounds import LogBounds
 from kvserver.node.start.assembly import assemble
+from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import open_data_dir
-from kvserver.node.start.founding import Identity
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Entry, HardState
 from kvserver.storage import OsFileSystem
@@ -119,11 +119,11 @@ def test_a_long_log_is_replayed_without_holding_it_in_memory(tmp_path: Path) -> 
     data_dir = open_data_dir(OsFileSystem(), config.data_path, config.wal_path, lambda _: Identity(1, 2))
     data_dir.accept()
     for number in range(1, 201):
-        write = formats.PUT + put(b"k", bytes(200 * KIB)).SerializeToString()
-        compact = formats.COMPACT + pb.CompactionRequest(revision=number + 1).SerializeToString()
-        (payload,) = formats.encode_entries([Entry(1, 2 * number - 1, 0, write), Entry(1, 2 * number, 0, compact)])
-        commit = formats.encode_hard_state(HardState(1, 0, 2 * number))
-        data_dir.wal.write([(formats.ENTRIES, payload), (formats.HARD_STATE, commit)])
+        write = log_records.PUT + put(b"k", bytes(200 * KIB)).SerializeToString()
+        compact = log_records.COMPACT + pb.CompactionRequest(revision=number + 1).SerializeToString()
+        (payload,) = log_records.encode_entries([Entry(1, 2 * number - 1, 0, write), Entry(1, 2 * number, 0, compact)])
+        commit = log_records.encode_hard_state(HardState(1, 0, 2 * number))
+        data_dir.wal.write([(log_records.ENTRIES, payload), (log_records.HARD_STATE, commit)])
     data_dir.wal.close()
     data_dir.lock.release()
     tracemalloc.start()

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvserver.cluster.ledger import TrustLedger
+from kvserver.cluster.pki.trust_ledger import TrustLedger
 from kvserver.config import Config
 from kvserver.node.service import NodeService
 from kvserver.proto import rpc_pb2 as pb

@@ -14,7 +14,7 @@ from kvserver.errors import ConfigError, DataDirError
 from kvserver.node.start.assembly import assemble
 from kvserver.node.start.initial_snapshot import InitialSnapshot, make_data_dir
 from kvserver.storage import OsFileSystem
-from tests.interop.stores import file_of, store_of
+from tests.bbolt.stores import file_of, store_of
 from tests.support.member import Member
 from tests.support.simfs import Image, SimFileSystem, crash_points
 

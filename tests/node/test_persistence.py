@@ -10,7 +10,7 @@ import pytest
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import MEMBER, OTHER, Shell, grant, put
 from tests.support.simfs import Fault
@@ -35,7 +35,7 @@ def test_a_snapshot_is_due_after_so_many_entries_and_counts_once_it_is_durable()
     shell.saved()
     shell.turns()
     assert shell.writing is not None
-    assert [kind for kind, _ in shell.writing.records] == [formats.HARD_STATE, formats.SNAPSHOT_MARKER]
+    assert [kind for kind, _ in shell.writing.records] == [log_records.HARD_STATE, log_records.SNAPSHOT_MARKER]
     shell.written()
     assert shell.markers() == [order.index]
     assert shell.durable_hard_state().commit >= order.index
@@ -56,8 +56,8 @@ def test_the_marker_goes_along_with_the_next_write_of_a_busy_member() -> None:
     shell.turns()
     assert shell.writing is not None
     kinds = [kind for kind, _ in shell.writing.records]
-    assert kinds[0] == formats.ENTRIES
-    assert kinds[-2:] == [formats.HARD_STATE, formats.SNAPSHOT_MARKER]
+    assert kinds[0] == log_records.ENTRIES
+    assert kinds[-2:] == [log_records.HARD_STATE, log_records.SNAPSHOT_MARKER]
     assert shell.writing.first_entry_index
     shell.put(b"c")
     shell.written()

@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.errors import KvError
-from kvserver.node.core import formats, leader_calls
+from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.proposals import PendingProposals, Proposal, decode_batch, encode_batch
 from kvserver.node.corruption import CorruptionChecks
 from kvserver.proto import rpc_pb2 as pb
@@ -14,10 +14,10 @@ from kvserver.raft import ConfChange, ConfChangeSingle, ConfChangeType, Entry
 from tests.node.cluster import Cluster
 from tests.node.shell import Ticket
 
-FIRST: Proposal = (formats.PUT + b"first", None, None, 0)
+FIRST: Proposal = (log_records.PUT + b"first", None, None, 0)
 
 
-SECOND: Proposal = (formats.PUT + b"second", None, None, 0)
+SECOND: Proposal = (log_records.PUT + b"second", None, None, 0)
 
 
 def test_proposals_of_two_terms_may_claim_the_same_index() -> None:
@@ -32,9 +32,9 @@ def test_proposals_of_two_terms_may_claim_the_same_index() -> None:
     assert len(proposals) == 1
 
 
-@pytest.mark.parametrize("kind", [formats.FORWARDED, formats.CLUSTER_VERSION, b"\x3f"])
+@pytest.mark.parametrize("kind", [log_records.FORWARDED, log_records.CLUSTER_VERSION, b"\x3f"])
 def test_a_leader_takes_no_proposal_that_members_could_not_apply(kind: bytes) -> None:
-    batch = encode_batch(3, [formats.FORWARDED + bytes(16) + kind + b"request"])
+    batch = encode_batch(3, [log_records.FORWARDED + bytes(16) + kind + b"request"])
     with pytest.raises(errors.NotCapableError):
         decode_batch(batch)
 

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.cluster import arrival
+from kvserver.cluster.bootstrap import bootstrapper
 from kvserver.config import Config
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.store import Store
@@ -24,8 +24,8 @@ from kvserver.node.start.revision_bump import bump_revision
 from kvserver.server import Server
 from recipes import Client
 from recipes.ctl.cli import main
+from tests.bbolt.stores import file_of, read_back, store_of
 from tests.cluster.machines import Machines, kvserver
-from tests.interop.stores import file_of, read_back, store_of
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -132,7 +132,7 @@ async def test_a_restore_with_a_token_waits_for_the_clock(
 ) -> None:
     caplog.set_level("INFO")
     clock = Mock(return_value=60.0)
-    monkeypatch.setattr(arrival, "time", Mock(time=clock))
+    monkeypatch.setattr(bootstrapper, "time", Mock(time=clock))
     with Machines(tmp_path, 1, start=False) as machines:
         kvserver("restore", backup, "--data-dir", machines["m1"].data_dir)
         starting = asyncio.create_task(revision_of([machines["m1"].config()]))

@@ -13,13 +13,13 @@ import pytest_asyncio
 from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import NoLeaderError
-from kvserver.node.core.sightings import Sightings
+from kvserver.node.core.revision_time_index import Sightings
 from kvserver.node.revision_times import RevisionTimes
 from kvserver.node.service import outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse
 from kvserver.server import Server
 from recipes import Client
-from recipes._undo.moments import sighting_at, sighting_of_any, times_of
+from recipes.inventory.undelete.revision_times import sighting_at, sighting_of_any, times_of
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from kvserver import errors, limits
 from kvserver.mvcc.txn import Txn
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import removal
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster, request, running
@@ -350,8 +350,8 @@ def test_beside_a_member_of_the_release_before_only_entries_that_it_knows_are_wr
     fill(shell)
     shell.ticks(3)
     assert shell.machine.store.compact_revision > 0
-    kinds = {entry.data.removeprefix(formats.CLUSTER)[:1] for entry in shell.durable_entries() if not entry.type}
-    assert kinds == {b"", formats.MEMBER_PUBLISH, formats.CLUSTER_VERSION, formats.PUT, formats.COMPACT}
+    kinds = {entry.data.removeprefix(log_records.CLUSTER)[:1] for entry in shell.durable_entries() if not entry.type}
+    assert kinds == {b"", log_records.MEMBER_PUBLISH, log_records.CLUSTER_VERSION, log_records.PUT, log_records.COMPACT}
 
 
 # -- bursts -----------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from kvserver.auth.store import READWRITE
 from kvserver.errors import DataDirError, KvError
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member, addition, removal
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.state_machine import Job, LongEntry, StateMachine
@@ -66,30 +66,30 @@ def random_request(rng: Random, revision: int) -> tuple[bytes, object]:
     action = rng.randrange(25)
     key = rng.choice(KEYS)
     if action < 8:
-        return formats.PUT, pb.PutRequest(
+        return log_records.PUT, pb.PutRequest(
             key=key, value=rng.randbytes(rng.randrange(30)), lease=rng.choice([0, 0, lease]), prev_kv=rng.random() < 0.5
         )
     if action == 8:
-        return formats.PUT, pb.PutRequest(key=key, value=b"kept lease", ignore_lease=True)
+        return log_records.PUT, pb.PutRequest(key=key, value=b"kept lease", ignore_lease=True)
     if action == 9:
-        return formats.PUT, pb.PutRequest(key=key, lease=lease, ignore_value=True)
+        return log_records.PUT, pb.PutRequest(key=key, lease=lease, ignore_value=True)
     if action < 12:
-        return formats.DELETE_RANGE, pb.DeleteRangeRequest(key=key, range_end=rng.choice([b"", b"\0", b"z"]))
+        return log_records.DELETE_RANGE, pb.DeleteRangeRequest(key=key, range_end=rng.choice([b"", b"\0", b"z"]))
     if action < 15:
-        return formats.TXN, random_txn(rng)
+        return log_records.TXN, random_txn(rng)
     if action == 15:
-        return formats.COMPACT, pb.CompactionRequest(
+        return log_records.COMPACT, pb.CompactionRequest(
             revision=revision - rng.randrange(-2, 20), physical=rng.random() < 0.5
         )
     if action < 18:
-        return formats.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease, TTL=rng.randrange(100))
+        return log_records.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease, TTL=rng.randrange(100))
     if action == 18:
-        return formats.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease)
+        return log_records.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease)
     if action < 24:
         alarm, change = rng.choice([pb.NOSPACE, pb.CORRUPT]), pb.AlarmRequest.DEACTIVATE
     else:
         alarm, change = rng.choice([pb.NOSPACE, pb.NOSPACE, pb.CORRUPT]), pb.AlarmRequest.ACTIVATE
-    return formats.ALARM, pb.AlarmRequest(action=change, memberID=1, alarm=alarm)
+    return log_records.ALARM, pb.AlarmRequest(action=change, memberID=1, alarm=alarm)
 
 
 def apply(machine: StateMachine, entry: Entry, request: object, *, unasked: bool = False) -> Result:
@@ -168,7 +168,7 @@ def test_no_step_looks_at_all_of_a_very_long_txn(nested: bool, parsed: bool, mon
         auth.grant_role(user, user)
     auth.grant_permission("ann", Permission(permType=READWRITE, key=b"k", range_end=b"l"))
     machine.apply(
-        entry_of(1, formats.AUTH_CHANGE + bytes([CHANGES["AuthEnable"].number]), pb.AuthEnableRequest()), None
+        entry_of(1, log_records.AUTH_CHANGE + bytes([CHANGES["AuthEnable"].number]), pb.AuthEnableRequest()), None
     )
     assert auth.enabled
     looked_at = [0]
@@ -189,8 +189,8 @@ def test_no_step_looks_at_all_of_a_very_long_txn(nested: bool, parsed: bool, mon
     txn = Txn(request) if parsed else None
     monkeypatch.setattr(Txn, "_requests", counted_take)
     monkeypatch.setattr(auth, "check_range", counted_check)
-    name = formats.encode_name("ann", auth.revision)
-    entry = machine.apply(entry_of(2, name + formats.TXN, request), txn)
+    name = log_records.encode_name("ann", auth.revision)
+    entry = machine.apply(entry_of(2, name + log_records.TXN, request), txn)
     assert isinstance(entry, LongEntry)
     for _ in entry.steps:
         looked_at.append(0)
@@ -223,8 +223,8 @@ def test_a_membership_change_brings_the_member_along(caplog: pytest.LogCaptureFi
     assert machine.membership.members() == [member]
     published = pb.Member(ID=MEMBER, name="n", clientURLs=["http://127.0.0.1:2379"])
     with caplog.at_level(logging.INFO):
-        machine.apply(entry_of(2, formats.MEMBER_PUBLISH, published), None)
-        machine.apply(Entry(1, 3, EntryType.NORMAL, formats.CLUSTER_VERSION + b"3.5.0"), "3.5.0")
+        machine.apply(entry_of(2, log_records.MEMBER_PUBLISH, published), None)
+        machine.apply(Entry(1, 3, EntryType.NORMAL, log_records.CLUSTER_VERSION + b"3.5.0"), "3.5.0")
     assert machine.membership.members()[0].name == "n"
     assert machine.membership.cluster_version == "3.5.0"
     assert "published" in caplog.text
@@ -260,7 +260,7 @@ def test_alarms_are_listed_in_order_and_tell_what_changed() -> None:
 
     def alarm(action: pb.AlarmRequest.AlarmAction.ValueType, member: int, kind: pb.AlarmType.ValueType) -> int:
         request = pb.AlarmRequest(action=action, memberID=member, alarm=kind)
-        result = machine.apply(entry_of(1, formats.ALARM, request), request)
+        result = machine.apply(entry_of(1, log_records.ALARM, request), request)
         assert isinstance(result, bytes)
         return len(pb.AlarmResponse.FromString(result).alarms)
 
@@ -279,11 +279,11 @@ def test_a_failed_entry_leaves_the_state_as_it_was() -> None:
     machine = new_machine()
     before = list(machine.snapshot())
     for kind, request, error in (
-        (formats.PUT, pb.PutRequest(key=b"k", lease=4), errors.LeaseNotFoundError),
-        (formats.PUT, pb.PutRequest(key=b"k", ignore_value=True), errors.KeyNotFoundError),
-        (formats.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=4), errors.LeaseNotFoundError),
-        (formats.LEASE_GRANT, pb.LeaseGrantRequest(ID=4, TTL=1 << 40), errors.LeaseTtlTooLargeError),
-        (formats.COMPACT, pb.CompactionRequest(revision=77), errors.FutureRevisionError),
+        (log_records.PUT, pb.PutRequest(key=b"k", lease=4), errors.LeaseNotFoundError),
+        (log_records.PUT, pb.PutRequest(key=b"k", ignore_value=True), errors.KeyNotFoundError),
+        (log_records.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=4), errors.LeaseNotFoundError),
+        (log_records.LEASE_GRANT, pb.LeaseGrantRequest(ID=4, TTL=1 << 40), errors.LeaseTtlTooLargeError),
+        (log_records.COMPACT, pb.CompactionRequest(revision=77), errors.FutureRevisionError),
     ):
         assert type(machine.apply(entry_of(1, kind, request), request)) is error
     assert list(machine.snapshot()) == before
@@ -331,10 +331,10 @@ def test_a_header_that_is_no_json_is_refused() -> None:
 def test_a_snapshot_is_of_the_moment_it_was_asked_for() -> None:
     machine = new_machine()
     request = pb.PutRequest(key=b"k", value=b"1")
-    apply(machine, entry_of(1, formats.PUT, request), request)
+    apply(machine, entry_of(1, log_records.PUT, request), request)
     taken = machine.snapshot()
     request = pb.PutRequest(key=b"k", value=b"2")
-    apply(machine, entry_of(2, formats.PUT, request), request)
+    apply(machine, entry_of(2, log_records.PUT, request), request)
     restored = new_machine()
     restored.restore(taken, "taken")
     assert restored.applied_index == 1
@@ -346,7 +346,7 @@ def test_very_many_leases_are_saved_in_steps_and_as_they_were(monkeypatch: pytes
     machine = new_machine()
     for number in range(1, 6):
         request = pb.LeaseGrantRequest(ID=10 - number, TTL=100 + number)
-        apply(machine, entry_of(number, formats.LEASE_GRANT, request), request)
+        apply(machine, entry_of(number, log_records.LEASE_GRANT, request), request)
     wanted = machine.lessor.snapshot()
     chunks = machine.snapshot()
     assert next(chunks) == b""
@@ -361,7 +361,7 @@ def test_headers_name_the_member_that_answers_not_the_one_that_applied_first() -
     one = StateMachine(HeaderEncoder(CLUSTER, 1), lease_ttl_min_seconds=2, progress_interval_ticks=1)
     two = StateMachine(HeaderEncoder(CLUSTER, 2), lease_ttl_min_seconds=2, progress_interval_ticks=1)
     request = pb.PutRequest(key=b"k")
-    results = [apply(machine, entry_of(1, formats.PUT, request), request) for machine in (one, two)]
+    results = [apply(machine, entry_of(1, log_records.PUT, request), request) for machine in (one, two)]
     assert [pb.PutResponse.FromString(result).header.member_id for result in results if isinstance(result, bytes)] == [
         1,
         2,
@@ -373,7 +373,7 @@ def test_settings_change_as_expected_or_not_at_all_and_are_in_snapshots() -> Non
     machine = new_machine()
 
     def change(changes: dict[str, str | None], expected: dict[str, str | None]) -> object:
-        data = formats.SETTINGS + formats.encode_settings(changes, expected)
+        data = log_records.SETTINGS + log_records.encode_settings(changes, expected)
         return machine.apply(Entry(1, 1, EntryType.NORMAL, data), None)
 
     assert change({"a": "1", "b": "2"}, {"a": None}) == b""

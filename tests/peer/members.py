@@ -12,9 +12,9 @@ from kvserver.peer.identity import Identity
 from kvserver.peer.network import Network
 from kvserver.peer.port import Pages
 from kvserver.raft import Acknowledged, Entry, Message, MessageType, Snapshot
-from kvserver.runtime import SystemClock
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
+from kvserver.system.runtime import SystemClock
 from tests.support.waiting import eventually
 
 CLUSTER = 0xC0FFEE

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvserver import limits
+from kvserver.peer.clone_detector import Incumbent, Verdict
 from kvserver.peer.dial import UnreachableError, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
-from kvserver.peer.incumbent import Incumbent, Verdict
 from kvserver.raft import Acknowledged
 from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_up, url_of
 from tests.support.processes import free_port

@@ -17,7 +17,7 @@ import pytest
 
 import kvserver
 import recipes
-from kvserver.processes import child_options, set_paused, stop_process, terminate
+from kvserver.system.processes import child_options, set_paused, stop_process, terminate
 from recipes.ctl.cli import EXIT_BY_SIGPIPE
 from recipes.ctl.process.system import through_shell
 from recipes.sync import Client

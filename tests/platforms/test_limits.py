@@ -14,9 +14,9 @@ import pytest
 from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import StartupError
-from kvserver.runtime import platform_notices
 from kvserver.server import Server
 from kvserver.storage import OsFileSystem
+from kvserver.system.runtime import platform_notices
 from recipes.ctl.cli import main
 from recipes.sync import Client
 from recipes.testing import EmbeddedNode

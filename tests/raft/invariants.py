@@ -9,7 +9,7 @@
 - monotony: term, commit, applied of a member; match of a leader's members; next > match
 
 :class:`Invariants` is shared by the simulation of cores (``tests.raft.simulation``) and that of whole members
-(``tests.sim``): both tell it of every step, and of what they know of the disks.
+(``tests.campaigns.sim``): both tell it of every step, and of what they know of the disks.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Two moments exist at each await: the task is cancelled while what it waits for is pending (``early``), and it is
 cancelled when the result is there already but the task has not seen it (``late``), the one that loses results.
 
-The recipes run what a call does in a task of its own (:func:`recipes.client.in_time.opening` and ``closing``): its
+The recipes run what a call does in a task of its own (:func:`recipes.client.cancellation.opening` and ``closing``): its
 awaits count too.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from typing import Any, Literal, TypeVar
 
-from recipes.client import in_time
+from recipes.client import cancellation
 
 T = TypeVar("T")
 Moment = Literal["early", "late"]
@@ -71,11 +71,11 @@ class CancelAt(Awaitable[T]):
             return counted()
 
         token = _wrapping.set(cancelling)
-        cleanup_seconds, in_time.CLEANUP_SECONDS = in_time.CLEANUP_SECONDS, PATIENCE_SECONDS
+        cleanup_seconds, cancellation.CLEANUP_SECONDS = cancellation.CLEANUP_SECONDS, PATIENCE_SECONDS
         try:
             return (yield from _Suspending(self._work, lambda: self._tasks(caller, None)).__await__())
         finally:
-            in_time.CLEANUP_SECONDS = cleanup_seconds
+            cancellation.CLEANUP_SECONDS = cleanup_seconds
             _wrapping.reset(token)
 
     def _tasks(self, caller: asyncio.Task[Any], own: asyncio.Task[Any] | None) -> Callable[[Any], None] | None:
@@ -127,7 +127,7 @@ class _Suspending(Awaitable[T]):
 Wrapping = Callable[[Coroutine[Any, Any, Any], str], Coroutine[Any, Any, Any]]
 
 _wrapping: ContextVar[Wrapping | None] = ContextVar("wrapping", default=None)
-_start = in_time._start
+_start = cancellation._start
 
 
 def _start_counted(work: Coroutine[Any, Any, T], kind: str) -> asyncio.Task[T]:
@@ -137,7 +137,7 @@ def _start_counted(work: Coroutine[Any, Any, T], kind: str) -> asyncio.Task[T]:
     )
 
 
-in_time._start = _start_counted
+cancellation._start = _start_counted
 
 
 class ActAt(Awaitable[T]):

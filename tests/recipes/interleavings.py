@@ -26,8 +26,8 @@ from recipes import (
     Session,
     SessionLostError,
 )
-from recipes._parts.holding import Held
-from recipes.client import unfinished
+from recipes.client import background_cleanup
+from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
 from tests.recipes.referee import MAKERS, Referee, judged
 from tests.support.etcd import GenuineEtcd, newest
@@ -157,7 +157,9 @@ async def contest(
                 ]
                 await asyncio.gather(*runs, *([] if disturb is None else [disturb()]))
         finally:
-            with patch.object(unfinished, "CLOSE_SECONDS_MAX", 30):  # what is left is judged, not how fast it goes
+            with patch.object(
+                background_cleanup, "CLOSE_SECONDS_MAX", 30
+            ):  # what is left is judged, not how fast it goes
                 for kv in clients:
                     await kv.close()
         left = [item.key for item in await observer.range("held/", prefix=True) if not item.key.endswith("/size")]

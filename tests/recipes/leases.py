@@ -9,7 +9,7 @@ from http import HTTPStatus
 from http.client import HTTPConnection
 
 from recipes.client.keepalive import LeaseKeeper
-from recipes.client.spare_leases import Spare, SpareLeases
+from recipes.client.lease_reuse import Spare, SpareLeases
 
 _spare: set[int] = set()
 _keep, _take = SpareLeases.keep, SpareLeases.take

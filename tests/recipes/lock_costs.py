@@ -10,9 +10,9 @@ import pytest
 from kvserver.proto import rpc_pb2
 from recipes import Client
 from recipes._base.lifecycle import Condition
-from recipes._parts.contender import Contender
 from recipes.client.channel import Channel
 from recipes.client.watch import WatchHub
+from recipes.locks.contender import Contender
 
 
 def _keys_in(txn: rpc_pb2.TxnResponse) -> int:

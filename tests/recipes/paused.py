@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from recipes import Client, Put, Session, SessionLostError
-from recipes._parts.holding import Held
+from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedNode
-from tests.faults.checker import HistoryError
+from tests.campaigns.faults.checker import HistoryError
 from tests.recipes.referee import MAKERS, judged
 from tests.support.etcd import GenuineEtcd, newest
 

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from recipes import Client, Election, Lock, RWLock, Semaphore, WatchEvent
-from tests.faults.checker import HistoryError
+from tests.campaigns.faults.checker import HistoryError
 
 SECONDS = 60
 

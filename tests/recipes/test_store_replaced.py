@@ -22,7 +22,7 @@ from recipes import (
     Topic,
 )
 from recipes.client import watch
-from recipes.client.storeidentity import VALUE_BYTES_MAX, StoreIdentity
+from recipes.client.store_identity import VALUE_BYTES_MAX, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.support.etcd import GenuineEtcd
 

@@ -14,9 +14,9 @@ from tests.support.reruns import NESTED_OUTPUT
 
 TESTS = (
     "client/test_watch.py::test_a_start_that_was_compacted_is_reported",
-    "test_config.py::test_outages_and_compaction",
-    "test_lock.py",
-    "test_topic.py::test_compaction_while_disconnected",
+    "config/test_config.py::test_outages_and_compaction",
+    "locks/test_lock.py",
+    "pubsub/test_topic.py::test_compaction_while_disconnected",
 )
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from recipes.sync import Client
-from tests.interop.stores import file_of, store_of
+from tests.bbolt.stores import file_of, store_of
 from tests.released.checkout import FIRST, RELEASES, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.certificates import main
+from kvserver.commands.cert import main
 from kvserver.config import Config
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvserver import certificates
+from kvserver.commands import cert
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry import DAY_SECONDS, DAYS_LEFT_METRIC, first_expiry
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.security.settings import TlsSettings
-from recipes.console.concerns import concerns
+from recipes.console.cluster_alerts import concerns
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
 from tests.security.secured import kvctl, node
@@ -110,9 +110,9 @@ async def test_kvctl_tells_of_the_certificate_that_genuine_etcd_shows(authority:
 
 def test_the_certificates_of_members_end_apart_and_outlast_a_year(tmp_path: Path) -> None:
     def issue(name: str, *flags: str) -> int:
-        assert certificates.main(["member", str(tmp_path), name, "127.0.0.1", *flags]) == 0
+        assert cert.main(["member", str(tmp_path), name, "127.0.0.1", *flags]) == 0
         return days_of((tmp_path / "members" / name / "member.crt").read_bytes())
 
-    assert certificates.main(["init", str(tmp_path)]) == 0
+    assert cert.main(["init", str(tmp_path)]) == 0
     assert [issue(name) for name in "abcdefg"] == [397, 390, 383, 376, 369, 394, 387]
     assert (issue("a"), issue("b", "--days=397")) == (397, 397)

@@ -15,7 +15,7 @@ import etcd3gw
 import grpc
 import pytest
 
-from kvserver.certificates import main
+from kvserver.commands.cert import main
 from kvserver.proto import rpc_pb2
 from kvserver.security.settings import client_environment
 from recipes.client.tls import Tls

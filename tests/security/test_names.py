@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.security import names
+from kvserver.security import hostnames
 
 
 @pytest.mark.parametrize(
@@ -21,15 +21,15 @@ from kvserver.security import names
     ],
 )
 def test_host_names_are_compared_as_in_go(name: str, host: str, fits: bool) -> None:
-    assert names.is_for_host({"subjectAltName": (("DNS", name),)}, host) is fits
+    assert hostnames.is_for_host({"subjectAltName": (("DNS", name),)}, host) is fits
 
 
 def test_addresses_are_compared_by_value() -> None:
     certificate = {"subjectAltName": (("IP Address", "0:0:0:0:0:0:0:1"), ("IP Address", "10.0.0.1"))}
-    assert names.is_for_host(certificate, "::1")
-    assert names.is_for_host(certificate, "[::1]")
-    assert names.is_for_host(certificate, "::ffff:10.0.0.1")
-    assert not names.is_for_host(certificate, "10.0.0.2")
+    assert hostnames.is_for_host(certificate, "::1")
+    assert hostnames.is_for_host(certificate, "[::1]")
+    assert hostnames.is_for_host(certificate, "::ffff:10.0.0.1")
+    assert not hostnames.is_for_host(certificate, "10.0.0.2")
 
 
 NAMED = {"10.0.0.1": {"m1.example.com"}, "m2.example.com": {"10.0.0.2", "10.0.0.3"}}
@@ -58,16 +58,16 @@ async def resolve(host: str) -> frozenset[str]:
 async def test_a_certificate_with_names_has_to_be_that_of_the_machine(
     alternatives: tuple[tuple[str, str], ...], address: str, fits: bool
 ) -> None:
-    assert await names.is_from({"subjectAltName": alternatives}, address, resolve) is fits
+    assert await hostnames.is_from({"subjectAltName": alternatives}, address, resolve) is fits
 
 
 @pytest.mark.asyncio
 async def test_all_names_of_an_address_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = tmp_path / "hosts"
-    monkeypatch.setattr(names, "HOSTS_FILE", str(hosts))
+    monkeypatch.setattr(hostnames, "HOSTS_FILE", str(hosts))
     monkeypatch.setattr(socket, "gethostbyaddr", lambda address: ("short", ["alias.example.com."], [address]))
-    assert await names.resolve("::1") == {"short", "alias.example.com"}
+    assert await hostnames.resolve("::1") == {"short", "alias.example.com"}
     hosts.write_text("::1 short\n\n# ::1 former\n::2 other\n0:0:0:0:0:0:0:1\tb b.example.org # remark\n")
-    assert await names.resolve("::1") == {"short", "alias.example.com", "b", "b.example.org"}
-    assert await names.is_from({"subjectAltName": (("DNS", "*.example.org"),)}, "::1", names.resolve)
-    assert not await names.is_from({"subjectAltName": (("DNS", "*.example.net"),)}, "::1", names.resolve)
+    assert await hostnames.resolve("::1") == {"short", "alias.example.com", "b", "b.example.org"}
+    assert await hostnames.is_from({"subjectAltName": (("DNS", "*.example.org"),)}, "::1", hostnames.resolve)
+    assert not await hostnames.is_from({"subjectAltName": (("DNS", "*.example.net"),)}, "::1", hostnames.resolve)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.security.tls_machine import TlsMachine
+from kvserver.security.tls_connection import TlsMachine
 from tests.support.certificates import Pair, TestAuthority
 
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS
-from kvserver.security.turns import Turns
+from kvserver.security.handshake_throttle import Turns
 
 pytestmark = pytest.mark.asyncio
 

@@ -4,8 +4,9 @@
 stand still, so that a test says what happens next: take a turn, finish the write under way, save a piece of a snapshot,
 tick. The same seed gives the same run, operation by operation of the disk.
 
-Three kinds of tests build on this. ``tests.node.shell`` adds clients and a look into the log, ``tests.faults.member`` a
-model of what a member must hold after a crash, and ``tests.sim.host`` a machine with virtual time.
+Three kinds of tests build on this. ``tests.node.shell`` adds clients and a look into the log,
+``tests.campaigns.faults.member`` a model of what a member must hold after a crash, and ``tests.campaigns.sim.host`` a
+machine with virtual time.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from kvserver.config import Config
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Transport
 from kvserver.node.shell.driver import Driver, Lane, Loop, Measurements, result_or_error
-from kvserver.node.start import assembly, data_dir, pairing
-from kvserver.node.start.founding import ClusterView
+from kvserver.node.start import assembly, data_dir, wal_pairing
+from kvserver.node.start.bootstrap import ClusterView
 from kvserver.raft import InvariantError
-from kvserver.runtime import Clock, Rng
 from kvserver.storage import Wal, WalOptions
+from kvserver.system.runtime import Clock, Rng
 from tests.support.simfs import SimFileSystem
 
 AnyDriver = TypeVar("AnyDriver", bound=Driver)
@@ -90,7 +91,7 @@ def make_member(
     """
     with ExitStack() as patches:
         patches.enter_context(mock.patch.object(data_dir, "Wal", _SmallLog))
-        patches.enter_context(mock.patch.object(pairing, "token_hex", lambda size: "00" * size))  # runs repeat
+        patches.enter_context(mock.patch.object(wal_pairing, "token_hex", lambda size: "00" * size))  # runs repeat
         if settings is not None:
             patches.enter_context(mock.patch.object(assembly, "EngineSettings", return_value=settings))
         parts = assembly.assemble(config, fs, rng, view)

@@ -25,7 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from kvserver.processes import child_options, stop_process
+from kvserver.system.processes import child_options, stop_process
 
 CRASHES_VARIABLE = "KVSERVER_TESTS_CRASHES"
 """Names the folder in which ``tests.support.crashes`` looks for reports of processes that died."""

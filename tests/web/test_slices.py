@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from kvserver import limits
 from kvserver.proto.rpc_pb2 import DeleteRangeResponse, RangeResponse, TxnResponse, WatchResponse
+from kvserver.web.json_streaming import has_few_values, json_slices
 from kvserver.web.jsonpb import Codec, codec_of
-from kvserver.web.slices import has_few_values, json_slices
 from tests.web.support import serving
 from tests.web.test_json import RESPONSES
 

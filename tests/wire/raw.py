@@ -11,7 +11,7 @@ from hpack import Decoder, Encoder
 from kvserver.wire.handlers import RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.routes import Routes
-from kvserver.wire.server_machine import ServerConnection
+from kvserver.wire.server_connection import ServerConnection
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, PRIORITY, RST, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.wire.client_machine import ClientConnection
+from kvserver.wire.client_connection import ClientConnection
 from kvserver.wire.limits import WireLimits
 from tests.wire.raw import FakeClock, Server, message
 from tests.wire.test_client_machine import Outcome, Recorder

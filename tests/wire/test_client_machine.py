@@ -8,8 +8,8 @@ import pytest
 from hpack import Decoder, Encoder
 
 from kvserver.errors import Code
-from kvserver.wire.client_machine import CallStream, ClientConnection
-from kvserver.wire.faults import GrpcError, UsageError
+from kvserver.wire.client_connection import CallStream, ClientConnection
+from kvserver.wire.errors import GrpcError, UsageError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.limits import WireLimits
 from tests.wire.raw import (

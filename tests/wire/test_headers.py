@@ -6,7 +6,7 @@ from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_FAIL, HUFFMAN_TABLE, d
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.wire.faults import PeerFaultError
+from kvserver.wire.errors import PeerFaultError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.headers import HeaderDecoder, decode_value
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvserver.errors import Code
-from kvserver.wire.faults import GrpcError
+from kvserver.wire.errors import GrpcError
 from kvserver.wire.messages import (
     MessageAssembler,
     decode_binary,

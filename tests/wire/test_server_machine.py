@@ -9,7 +9,7 @@ from struct import pack, unpack
 import pytest
 
 from kvserver.errors import Code, KeyNotFoundError
-from kvserver.wire.faults import UsageError
+from kvserver.wire.errors import UsageError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.handlers import RequestHead, Responder, UnaryMethod
 from kvserver.wire.limits import WireLimits

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from kvserver import errors, limits
 from kvserver.errors import KvError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.auto_compaction import AutoCompactor
 from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_users, next_version
 from kvserver.node.core.settings import EngineSettings
@@ -132,7 +132,7 @@ class BackgroundTasks:
             self._version_proposed = False
 
         self._version_proposed = True
-        self._propose_duty(formats.CLUSTER_VERSION, version.encode(), version, done)
+        self._propose_duty(log_records.CLUSTER_VERSION, version.encode(), version, done)
 
     def publish(self) -> None:
         """Publish this member's name and client URLs, once in its life, as soon as it is known to be a member."""
@@ -145,7 +145,7 @@ class BackgroundTasks:
 
         self._publishing = True
         message = Member(ID=self._member_id, name=self._settings.name, clientURLs=self.client_urls)
-        self._propose(formats.MEMBER_PUBLISH, message.SerializeToString(), message, done)
+        self._propose(log_records.MEMBER_PUBLISH, message.SerializeToString(), message, done)
 
     def _revoke_expired(self) -> None:
         """Propose the revoke of leases whose time is over: expiry is decided here, by the leader, and nowhere else."""
@@ -159,7 +159,7 @@ class BackgroundTasks:
                 continue
             self._revoking.add(lease_id)
             request = LeaseRevokeRequest(ID=lease_id)
-            kind = self._machine.as_cluster(formats.LEASE_REVOKE)
+            kind = self._machine.as_cluster(log_records.LEASE_REVOKE)
             self._propose_duty(kind, request.SerializeToString(), request, self._revoked(lease_id))
         self._checkpoint_leases()
 
@@ -190,7 +190,7 @@ class BackgroundTasks:
         revision = self.compactor.due(self._machine.now, store.revision, store.compact_revision, leads=leads)
         if revision:
             request = CompactionRequest(revision=revision)
-            kind = self._machine.as_cluster(formats.COMPACT)
+            kind = self._machine.as_cluster(log_records.COMPACT)
             self._propose_duty(kind, request.SerializeToString(), request, _log_compaction(revision))
 
     def _keep_tokens(self, *, leads: bool) -> None:
@@ -198,7 +198,7 @@ class BackgroundTasks:
         tokens, now = self._machine.auth.tokens, self._machine.now
         uses = tokens.take_untold(now, limits.TOKENS_A_ENTRY_MAX)
         if uses:
-            self._propose(formats.TOKENS_USED, formats.encode_uses(uses), None, None)
+            self._propose(log_records.TOKENS_USED, log_records.encode_uses(uses), None, None)
         if not leads or self._ending_tokens:
             return
         idle = tokens.idle(now, limits.TOKENS_A_ENTRY_MAX)
@@ -208,7 +208,7 @@ class BackgroundTasks:
                 self._ending_tokens = False
 
             self._ending_tokens = True
-            self._propose_duty(formats.TOKENS_ENDED, b"".join(idle), None, done)
+            self._propose_duty(log_records.TOKENS_ENDED, b"".join(idle), None, done)
 
 
 def _log_compaction(revision: int) -> Done:

@@ -64,7 +64,6 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
-from kvserver.node.core.admission import Admission
 from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
@@ -74,10 +73,11 @@ from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.member_changes import MemberChanges
 from kvserver.node.core.persistence import GroupCommit, LogWrite, Output, SnapshotOrder, SnapshotSchedule
 from kvserver.node.core.proposals import PendingProposals, ProposalForwarding
+from kvserver.node.core.quota.admission import Admission
+from kvserver.node.core.quota.manager import SpaceManager
 from kvserver.node.core.read_index import LinearizableReads, Reader
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.snapshot_transfer import Chunks, SnapshotTransfer
-from kvserver.node.core.space_manager import SpaceManager
 from kvserver.node.core.state_machine import Job, StateMachine
 from kvserver.node.core.transport import Alone, Done, Result, Transport
 from kvserver.raft import (

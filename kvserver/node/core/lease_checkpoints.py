@@ -21,7 +21,7 @@ from math import ceil
 
 from kvserver import errors, limits
 from kvserver.lease.lessor import Lease
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
@@ -86,7 +86,7 @@ class LeaseCheckpoints:
                 self._settle([lease_id], batch)
                 done(None)
 
-        self._propose_duty(formats.LEASE_CHECKPOINT, formats.encode_checkpoints([(lease_id, 0)]), None, applied)
+        self._propose_duty(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints([(lease_id, 0)]), None, applied)
 
     def deposed(self) -> None:
         """Forget this term. Its entries are applied or overwritten before this member confirms a renewal again."""
@@ -135,7 +135,7 @@ class LeaseCheckpoints:
             if not isinstance(result, errors.KvError):  # after a timeout the entry may still be applied
                 self._settle(due, batch)
 
-        self._propose_duty(formats.LEASE_CHECKPOINT, formats.encode_checkpoints(due.items()), None, applied)
+        self._propose_duty(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints(due.items()), None, applied)
 
     def _settle(self, lease_ids: Iterable[int], batch: object) -> None:
         for lease_id in lease_ids:
@@ -145,5 +145,7 @@ class LeaseCheckpoints:
     def _being_revoked(self) -> list[int]:
         log = self._raft.log
         unapplied = log.slice(self._machine.applied_index + 1, log.last + 1)
-        proposals = (formats.unwrap(entry.data) for entry in unapplied if not entry.type)
-        return [LeaseRevokeRequest.FromString(data[1:]).ID for data in proposals if data[:1] == formats.LEASE_REVOKE]
+        proposals = (log_records.unwrap(entry.data) for entry in unapplied if not entry.type)
+        return [
+            LeaseRevokeRequest.FromString(data[1:]).ID for data in proposals if data[:1] == log_records.LEASE_REVOKE
+        ]

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Done, Result
 from kvserver.raft import HardState, RawNode, Ready
@@ -184,15 +184,15 @@ class GroupCommit:
         if ready is not None:
             if ready.snapshot is not None:
                 installed_index = ready.snapshot.index
-                counts = formats.encode_marker(installed_index, ready.snapshot.term)
-                records.append((formats.SNAPSHOT_INSTALLED, counts))
+                counts = log_records.encode_marker(installed_index, ready.snapshot.term)
+                records.append((log_records.SNAPSHOT_INSTALLED, counts))
             if ready.entries:
                 first_index = ready.entries[0].index
-                for payload in formats.encode_entries(ready.entries):
+                for payload in log_records.encode_entries(ready.entries):
                     self._snapshots.bytes_since += len(payload)
-                    records.append((formats.ENTRIES, payload))
+                    records.append((log_records.ENTRIES, payload))
             if ready.hard_state is not None:
-                records.append((formats.HARD_STATE, formats.encode_hard_state(ready.hard_state)))
+                records.append((log_records.HARD_STATE, log_records.encode_hard_state(ready.hard_state)))
         marker, self._snapshots.marker = self._snapshots.marker, None
         marker_index = 0
         if marker is not None:
@@ -200,8 +200,8 @@ class GroupCommit:
             raft = self._raft
             # The log before the snapshot is about to go, and the last hard state may stand in it: write it again.
             hard_state = HardState(raft.term, raft.vote, raft.commit_index)
-            records.append((formats.HARD_STATE, formats.encode_hard_state(hard_state)))
-            records.append((formats.SNAPSHOT_MARKER, formats.encode_marker(marker_index, term)))
+            records.append((log_records.HARD_STATE, log_records.encode_hard_state(hard_state)))
+            records.append((log_records.SNAPSHOT_MARKER, log_records.encode_marker(marker_index, term)))
         self.under_way = write = LogWrite(records, ready, marker_index, first_index, installed_index)
         return write
 

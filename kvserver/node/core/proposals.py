@@ -31,7 +31,7 @@ from typing import NamedTuple, TypeVar
 
 from kvserver import errors, limits
 from kvserver.errors import KvError
-from kvserver.node.core import formats, leader_calls
+from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.transport import Done, NotAskedError, Result, Transport
 from kvserver.raft import Entry, ProposalDroppedError, RawNode, UncommittedLimitError
 
@@ -69,9 +69,13 @@ def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
     for length in lengths:
         datas.append(payload[position : position + length])
         position += length
-    if not count or position != len(payload) or any(data[:1] != formats.FORWARDED or len(data) < 18 for data in datas):
+    if (
+        not count
+        or position != len(payload)
+        or any(data[:1] != log_records.FORWARDED or len(data) < 18 for data in datas)
+    ):
         raise KvError("kvserver: a batch of proposals is not of this format")
-    if not all(formats.is_forwardable(data[formats.FORWARDED_BYTES :]) for data in datas):
+    if not all(log_records.is_forwardable(data[log_records.FORWARDED_BYTES :]) for data in datas):
         # In the log it would end every member that does not know it, at every start.
         raise errors.NotCapableError
     return term, datas
@@ -130,7 +134,7 @@ class PendingProposals:
                 identity = _IDENTITY.pack(self._incarnation, self._sequence)
                 self._sent[identity] = term, proposal
                 identities.append(identity)
-                datas.append(formats.FORWARDED + identity + data)
+                datas.append(log_records.FORWARDED + identity + data)
                 size += len(data)
             batches.append((encode_batch(term, datas), identities))
         self.elsewhere = True
@@ -167,7 +171,7 @@ class PendingProposals:
         former = self._former.pop((entry.index, entry.term), None)
         if former is not None:
             return former[1]
-        if entry.type == 0 and entry.data[:1] == formats.FORWARDED:
+        if entry.type == 0 and entry.data[:1] == log_records.FORWARDED:
             found = self._sent.pop(entry.data[1:17], None)
             return None if found is None else found[1]
         self.elsewhere = bool(self._former or self._sent)

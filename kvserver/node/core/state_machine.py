@@ -40,11 +40,12 @@ from kvserver.mvcc.requests import (
     apply_range_slices,
 )
 from kvserver.mvcc.txn import Operation, Txn, has_put, is_long
-from kvserver.node.core import formats, reserve
+from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_users
 from kvserver.node.core.membership import Member, Membership
+from kvserver.node.core.quota import reserve
+from kvserver.node.core.quota.accounting import Budget, SpaceState, smallest
 from kvserver.node.core.response_headers import HeaderEncoder
-from kvserver.node.core.space import Budget, SpaceState, smallest
 from kvserver.node.core.transport import Done, Result
 from kvserver.proto.rpc_pb2 import (
     CORRUPT,
@@ -78,29 +79,29 @@ SNAPSHOT_FORMAT_4 = 4
 """Written once the cluster version allows it: it may have space budgets and lease checkpoints, and all of the above."""
 
 _REFUSED_WHEN_CORRUPT = (
-    formats.PUT,
-    formats.DELETE_RANGE,
-    formats.TXN,
-    formats.RESERVE_PUT,
-    formats.RESERVE_TXN,
-    formats.COMPACT,
-    formats.LEASE_GRANT,
-    formats.LEASE_REVOKE,
+    log_records.PUT,
+    log_records.DELETE_RANGE,
+    log_records.TXN,
+    log_records.RESERVE_PUT,
+    log_records.RESERVE_TXN,
+    log_records.COMPACT,
+    log_records.LEASE_GRANT,
+    log_records.LEASE_REVOKE,
 )
 
-_REFUSED_WITHOUT_NAME = tuple(kind[0] for kind in (*_REFUSED_WHEN_CORRUPT, formats.ALARM, formats.AUTH_CHANGE))
+_REFUSED_WITHOUT_NAME = tuple(kind[0] for kind in (*_REFUSED_WHEN_CORRUPT, log_records.ALARM, log_records.AUTH_CHANGE))
 """What clients can ask for; the rest only members propose, but for a login, which is how a user gets a name."""
 
 _PARSERS: dict[int, Callable[[bytes], object]] = {
-    formats.PUT[0]: PutRequest.FromString,
-    formats.RESERVE_PUT[0]: PutRequest.FromString,
-    formats.DELETE_RANGE[0]: DeleteRangeRequest.FromString,
-    formats.LEASE_REVOKE[0]: LeaseRevokeRequest.FromString,
+    log_records.PUT[0]: PutRequest.FromString,
+    log_records.RESERVE_PUT[0]: PutRequest.FromString,
+    log_records.DELETE_RANGE[0]: DeleteRangeRequest.FromString,
+    log_records.LEASE_REVOKE[0]: LeaseRevokeRequest.FromString,
 }
 """What has to be looked into before it is known whether a user may do it."""
 
 
-_TXNS = (formats.TXN[0], formats.RESERVE_TXN[0])
+_TXNS = (log_records.TXN[0], log_records.RESERVE_TXN[0])
 
 
 class Job:
@@ -296,7 +297,7 @@ class StateMachine:
         self.corrupt = False
         """Whether CORRUPT is raised, by any member."""
         self._alarms: dict[tuple[int, AlarmType.ValueType], None] = {}
-        self._latest_name = formats.CLUSTER, Identity("", 0)
+        self._latest_name = log_records.CLUSTER, Identity("", 0)
         """Who proposed the latest entry that says so: as it stands there, and decoded."""
         self._appliers = self._trusted_appliers = self._normal_appliers()
         """The second one is for proposals whose right was checked."""
@@ -305,28 +306,28 @@ class StateMachine:
 
     def _normal_appliers(self) -> dict[int, Applier]:
         return {
-            formats.PUT[0]: self._apply_put,
-            formats.DELETE_RANGE[0]: self._apply_delete_range,
-            formats.TXN[0]: self._apply_txn,
-            formats.COMPACT[0]: self._apply_compact,
-            formats.LEASE_GRANT[0]: self._apply_lease_grant,
-            formats.LEASE_REVOKE[0]: self._apply_lease_revoke,
-            formats.LEASE_CHECKPOINT[0]: self._apply_lease_checkpoint,
-            formats.ALARM[0]: self._apply_alarm,
-            formats.MEMBER_PUBLISH[0]: self._apply_member_publish,
-            formats.CLUSTER_VERSION[0]: self._apply_cluster_version,
-            formats.SETTINGS[0]: self._apply_settings,
-            formats.AUTH_CHANGE[0]: self._apply_auth_change,
-            formats.LOGIN[0]: self._apply_login,
-            formats.TOKENS_USED[0]: self._apply_tokens_used,
-            formats.TOKENS_ENDED[0]: self._apply_tokens_ended,
-            formats.SPACE_BUDGET[0]: self._apply_space_budget,
-            formats.SPACE_ALARM[0]: self._apply_space_alarm,
-            formats.RESERVE_PUT[0]: self._apply_reserve_put,
-            formats.RESERVE_TXN[0]: self._apply_reserve_txn,
-            formats.REVISION_BUMP[0]: self._apply_revision_bump,
-            formats.FORWARDED[0]: self._apply_forwarded,
-            formats.NAMED[0]: self._apply_named,
+            log_records.PUT[0]: self._apply_put,
+            log_records.DELETE_RANGE[0]: self._apply_delete_range,
+            log_records.TXN[0]: self._apply_txn,
+            log_records.COMPACT[0]: self._apply_compact,
+            log_records.LEASE_GRANT[0]: self._apply_lease_grant,
+            log_records.LEASE_REVOKE[0]: self._apply_lease_revoke,
+            log_records.LEASE_CHECKPOINT[0]: self._apply_lease_checkpoint,
+            log_records.ALARM[0]: self._apply_alarm,
+            log_records.MEMBER_PUBLISH[0]: self._apply_member_publish,
+            log_records.CLUSTER_VERSION[0]: self._apply_cluster_version,
+            log_records.SETTINGS[0]: self._apply_settings,
+            log_records.AUTH_CHANGE[0]: self._apply_auth_change,
+            log_records.LOGIN[0]: self._apply_login,
+            log_records.TOKENS_USED[0]: self._apply_tokens_used,
+            log_records.TOKENS_ENDED[0]: self._apply_tokens_ended,
+            log_records.SPACE_BUDGET[0]: self._apply_space_budget,
+            log_records.SPACE_ALARM[0]: self._apply_space_alarm,
+            log_records.RESERVE_PUT[0]: self._apply_reserve_put,
+            log_records.RESERVE_TXN[0]: self._apply_reserve_txn,
+            log_records.REVISION_BUMP[0]: self._apply_revision_bump,
+            log_records.FORWARDED[0]: self._apply_forwarded,
+            log_records.NAMED[0]: self._apply_named,
         }
 
     # -- applying -------------------------------------------------------------------------------------------------
@@ -366,7 +367,7 @@ class StateMachine:
         Hot: one call a client write on every follower (benchmark ``put``, three members), without composing an answer.
         """
         data = entry.data
-        if data[:1] == formats.PUT and not entry.type and self.takes_puts:
+        if data[:1] == log_records.PUT and not entry.type and self.takes_puts:
             request = PutRequest.FromString(data[1:])
             if not (request.lease or request.ignore_lease or request.ignore_value):
                 self.puts += 1
@@ -376,7 +377,7 @@ class StateMachine:
 
     def _apply_forwarded(self, data: bytes, request: object) -> Result | Job:
         """Apply an entry that a follower proposed; the identity in front of it matters to that follower only."""
-        inner = data[formats.FORWARDED_BYTES :]
+        inner = data[log_records.FORWARDED_BYTES :]
         applier = self._appliers.get(inner[0])
         if applier is None:
             raise _unknown_kind(inner[0])
@@ -388,7 +389,7 @@ class StateMachine:
         if data.startswith(name) and len(data) > len(name):  # a name tells its own length
             inner = data[len(name) :]
         else:
-            user, revision, inner = formats.decode_name(data)
+            user, revision, inner = log_records.decode_name(data)
             who = Identity(user, revision)
             self._latest_name = data[: -len(inner)], who
         applier = self._trusted_appliers.get(inner[0])
@@ -417,7 +418,7 @@ class StateMachine:
             checks.delete_range(who, request)
         elif isinstance(request, LeaseRevokeRequest):
             checks.lease_write(who, request.ID)
-        elif kind != formats.LEASE_GRANT[0]:
+        elif kind != log_records.LEASE_GRANT[0]:
             self.auth.check_root(who)
 
     def _apply_txn_of(self, who: Identity | None, data: bytes, request: object, applier: Applier) -> Result | Job:
@@ -458,7 +459,7 @@ class StateMachine:
 
         Authentication may be enabled before the entry is applied, so this does not depend on it.
         """
-        return formats.CLUSTER + kind if knows_users(self.membership.cluster_version) else kind
+        return log_records.CLUSTER + kind if knows_users(self.membership.cluster_version) else kind
 
     def _apply_auth_change(self, data: bytes, request: object) -> Result:
         change = BY_NUMBER.get(data[1])
@@ -472,7 +473,7 @@ class StateMachine:
         return answer
 
     def _apply_login(self, data: bytes, request: object) -> Result:
-        digest, revision, name = formats.decode_login(data)
+        digest, revision, name = log_records.decode_login(data)
         auth = self.auth
         if not auth.enabled:
             raise errors.AuthNotEnabledError
@@ -482,12 +483,12 @@ class StateMachine:
         return self.headers.framed(self.store.revision)
 
     def _apply_tokens_used(self, data: bytes, request: object) -> Result:
-        for digest, age in formats.decode_uses(data):
+        for digest, age in log_records.decode_uses(data):
             self.auth.tokens.used(digest, self.now - age)
         return b""
 
     def _apply_tokens_ended(self, data: bytes, request: object) -> Result:
-        for digest in formats.decode_digests(data):
+        for digest in log_records.decode_digests(data):
             self.auth.tokens.end(digest)
         return b""
 
@@ -530,7 +531,7 @@ class StateMachine:
         if not isinstance(request, PutRequest):
             request = PutRequest.FromString(data[1:])
         run(self._check_reserve([request]))
-        return self._trusted_appliers[formats.PUT[0]](data, request)
+        return self._trusted_appliers[log_records.PUT[0]](data, request)
 
     def _apply_reserve_txn(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, Txn):
@@ -540,7 +541,7 @@ class StateMachine:
 
     def _reserve_txn_slices(self, data: bytes, txn: Txn) -> Generator[None, None, Answer]:
         yield from self._check_reserve((yield from path_slices(self.store, txn)))
-        return (yield from self._txn_slices(None, data, txn, self._trusted_appliers[formats.TXN[0]]))
+        return (yield from self._txn_slices(None, data, txn, self._trusted_appliers[log_records.TXN[0]]))
 
     def _check_reserve(self, operations: Iterable[Operation]) -> Generator[None, None, None]:
         try:
@@ -550,13 +551,13 @@ class StateMachine:
             raise
 
     def _apply_space_budget(self, data: bytes, request: object) -> Result:
-        member_id, *sizes = formats.decode_budget(data)
+        member_id, *sizes = log_records.decode_budget(data)
         if self.membership.get(member_id) is not None:
             self.space.budgets[member_id] = Budget(*sizes)
         return b""
 
     def _apply_space_alarm(self, data: bytes, request: object) -> Result:
-        self.space.alarm_member = formats.decode_alarm(data)
+        self.space.alarm_member = log_records.decode_alarm(data)
         return b""
 
     def _apply_compact(self, data: bytes, request: object) -> Result | Job:
@@ -572,7 +573,7 @@ class StateMachine:
         if self.is_bump_pending:  # every member proposes one
             self.is_bump_pending = False
             self.before_telling()
-            self._add_job(self.store.bump(max(formats.decode_revision(data), self.store.revision + 1)))
+            self._add_job(self.store.bump(max(log_records.decode_revision(data), self.store.revision + 1)))
             log.info("the restored store continues at revision %d", self.store.revision)
         return b""
 
@@ -616,7 +617,7 @@ class StateMachine:
         return LeaseRevokeResponse(header=self.headers.message(self.store.revision)).SerializeToString()
 
     def _apply_lease_checkpoint(self, data: bytes, request: object) -> Result:
-        for lease_id, seconds in formats.decode_checkpoints(data):
+        for lease_id, seconds in log_records.decode_checkpoints(data):
             self.lessor.checkpoint(lease_id, seconds)
         return b""
 
@@ -654,7 +655,7 @@ class StateMachine:
         return b""
 
     def _apply_settings(self, data: bytes, request: object) -> Result:
-        changes, expected = formats.decode_settings(data)
+        changes, expected = log_records.decode_settings(data)
         settings = self.membership.settings
         if any(settings.get(name) != value for name, value in expected.items()):
             raise KvError("kvserver: the cluster's settings were changed meanwhile; try again", errors.Code.ABORTED)
@@ -743,15 +744,15 @@ class StateMachine:
         """
         self._appliers = self._trusted_appliers = self._normal_appliers()
         if self.no_space:
-            self._appliers[formats.PUT[0]] = self._refuse_growth
-            self._appliers[formats.LEASE_GRANT[0]] = self._refuse_growth
-            self._appliers[formats.TXN[0]] = self._apply_shrinking_txn
+            self._appliers[log_records.PUT[0]] = self._refuse_growth
+            self._appliers[log_records.LEASE_GRANT[0]] = self._refuse_growth
+            self._appliers[log_records.TXN[0]] = self._apply_shrinking_txn
         if self.corrupt:
             for kind in _REFUSED_WHEN_CORRUPT:
                 self._appliers[kind[0]] = self._refuse_corrupt
         if self.auth.enabled:
             self._appliers = {**self._trusted_appliers, **dict.fromkeys(_REFUSED_WITHOUT_NAME, self._refuse_nameless)}
-        self.takes_puts = self._appliers[formats.PUT[0]] == self._apply_put
+        self.takes_puts = self._appliers[log_records.PUT[0]] == self._apply_put
 
     @staticmethod
     def _refuse_nameless(data: bytes, request: object) -> Result:

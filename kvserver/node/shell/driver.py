@@ -37,11 +37,11 @@ from kvserver.metrics import APPLY_SECONDS, TRANSFER_SECONDS, Histogram
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.persistence import LogWrite, SnapshotOrder
 from kvserver.node.core.transport import Done
-from kvserver.node.shell.delays import NOTABLE_SECONDS, Delays, note_slice
+from kvserver.node.shell.stalls import NOTABLE_SECONDS, Delays, note_slice
 from kvserver.raft import Acknowledged, Message, RolledBackError, Snapshot
-from kvserver.runtime import Clock
 from kvserver.storage import Position, SnapshotInfo, Snapshotter, StorageFailedError, Wal
 from kvserver.storage.snapshot import SnapshotWriter
+from kvserver.system.runtime import Clock
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 
 from kvserver.metrics import Histogram, Value
 from kvserver.node.core.engine import Engine
-from kvserver.node.core.space import memory_of
-from kvserver.node.shell.delays import NOTABLE_SECONDS
+from kvserver.node.core.quota.accounting import memory_of
 from kvserver.node.shell.driver import Measurements
+from kvserver.node.shell.stalls import NOTABLE_SECONDS
 from kvserver.proto.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
-from kvserver.runtime import Clock
+from kvserver.system.runtime import Clock
 
 STALL_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 

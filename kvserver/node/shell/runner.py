@@ -21,8 +21,8 @@ from kvserver.node.core.transport import Receiver
 from kvserver.node.shell.crash_points import CrashPoints
 from kvserver.node.shell.driver import Driver, result_or_error
 from kvserver.node.shell.monitor import Monitor
-from kvserver.runtime import Clock
 from kvserver.storage import Position, Snapshotter, Wal
+from kvserver.system.runtime import Clock
 
 log = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from kvserver.metrics import Value
 from kvserver.mvcc.txn import Txn
 from kvserver.node.core.engine import Engine
 from kvserver.node.request_times import SlowRequest
-from kvserver.node.shell.delays import Span, shares, within
 from kvserver.node.shell.monitor import Monitor
+from kvserver.node.shell.stalls import Span, shares, within
 
 log = logging.getLogger(__name__)
 

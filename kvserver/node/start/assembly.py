@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import ceil
 
-from kvserver import limits, memory_limit
+from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import KvError, MemberFencedError
 from kvserver.node.core.engine import Engine
@@ -17,15 +17,16 @@ from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
-from kvserver.node.start import founding
+from kvserver.node.start import bootstrap
+from kvserver.node.start.bootstrap import ClusterView, Identity
 from kvserver.node.start.data_dir import DataDir, has_log, open_data_dir
 from kvserver.node.start.force_new_cluster import force_new_cluster, forcing_once
-from kvserver.node.start.founding import ClusterView, Identity
 from kvserver.node.start.replay import replay_committed
 from kvserver.raft import ConfChange, EntryType, InitialState, RawNode
 from kvserver.raft import Config as RaftConfig
-from kvserver.runtime import Rng
 from kvserver.storage import FileSystem, Snapshotter
+from kvserver.system import memory_limit
+from kvserver.system.runtime import Rng
 from kvserver.version import PEER_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class Assembly:
 
 def whom_to_ask(config: Config, fs: FileSystem) -> tuple[str, ...]:
     """Return the peer URLs of running members to ask for their :class:`ClusterView` first; none for a known member."""
-    return () if has_log(fs, config.wal_path) else founding.whom_to_ask(config)
+    return () if has_log(fs, config.wal_path) else bootstrap.whom_to_ask(config)
 
 
 def assemble(
@@ -78,7 +79,7 @@ def assemble(
 def _found(config: Config, view: ClusterView | None, identity: Identity | None, snapshotter: Snapshotter) -> Identity:
     """Work out who a new member is, and give it the data it begins with."""
     if not config.initial_snapshot:
-        return identity or founding.found(config, view)
+        return identity or bootstrap.found(config, view)
     from kvserver.node.start.initial_snapshot import InitialSnapshot, ProgressLog  # most members begin without one
 
     path = config.initial_snapshot
@@ -112,7 +113,7 @@ def _build_engine(
     initial = replay_committed(
         machine, data_dir.entries, data_dir.hard_state, config.snapshot_catchup_entries, bounds.kept_bytes
     )
-    founding.check_place(
+    bootstrap.check_place(
         config, identity.member_id, _members_known(machine, initial), may_swap=bool(machine.membership.settings)
     )
     data_dir.accept()

@@ -27,10 +27,10 @@ import orjson
 
 from kvserver import limits
 from kvserver.errors import DataDirError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member
-from kvserver.node.start.founding import Identity
-from kvserver.node.start.pairing import Pairing
+from kvserver.node.start.bootstrap import Identity
+from kvserver.node.start.wal_pairing import Pairing
 from kvserver.raft import Entry, HardState
 from kvserver.storage import FileSystem, Lock, Position, Record, SnapshotInfo, Snapshotter, Wal, WalOptions
 
@@ -134,7 +134,7 @@ def has_empty_log(fs: FileSystem, wal_path: Path) -> bool:
     if not has_log(fs, wal_path):
         return False
     with closing(Wal.open(fs, str(wal_path))) as wal:
-        return all(record.type == formats.HARD_STATE for record in wal.replay())
+        return all(record.type == log_records.HARD_STATE for record in wal.replay())
 
 
 def open_data_dir(
@@ -190,8 +190,10 @@ def _create_log(fs: FileSystem, wal_path: str, identity: Identity, options: WalO
         if identity.snapshot is not None:
             # The log's head says the same; these records are for 0.1.0, which does not look there.
             state = HardState(identity.snapshot[1], 0, identity.snapshot[0])
-            marker = formats.encode_marker(*identity.snapshot)
-            wal.write([(formats.HARD_STATE, formats.encode_hard_state(state)), (formats.SNAPSHOT_MARKER, marker)])
+            marker = log_records.encode_marker(*identity.snapshot)
+            wal.write(
+                [(log_records.HARD_STATE, log_records.encode_hard_state(state)), (log_records.SNAPSHOT_MARKER, marker)]
+            )
 
 
 class _Locks:
@@ -237,7 +239,7 @@ def _read_back(
         identity = decode_identity(wal.metadata, wal_path)
         pairing.check(wal.metadata, identity.cluster_id)
         return _replay(lock, wal, Snapshotter(fs, snap_path), identity, pairing)
-    except formats.RecordError as error:
+    except log_records.RecordError as error:
         wal.close()
         raise _foreign(wal_path, error) from error
     except BaseException:
@@ -245,7 +247,7 @@ def _read_back(
         raise
 
 
-def _foreign(wal_path: str, error: formats.RecordError) -> DataDirError:
+def _foreign(wal_path: str, error: log_records.RecordError) -> DataDirError:
     return DataDirError(f"{wal_path}: {error}: it is foreign, or a newer version wrote it")
 
 
@@ -255,14 +257,14 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
     index = _EntryIndex(wal)
     markers = set() if identity.snapshot is None else {identity.snapshot}
     for record in wal.replay():
-        if record.type == formats.ENTRIES:
+        if record.type == log_records.ENTRIES:
             index.add(record)
-        elif record.type == formats.HARD_STATE:
-            hard_state = formats.decode_hard_state(record.payload)
-        elif record.type == formats.SNAPSHOT_MARKER:
-            markers.add(formats.decode_marker(record.payload))
-        elif record.type == formats.SNAPSHOT_INSTALLED:
-            installed = formats.decode_marker(record.payload)
+        elif record.type == log_records.HARD_STATE:
+            hard_state = log_records.decode_hard_state(record.payload)
+        elif record.type == log_records.SNAPSHOT_MARKER:
+            markers.add(log_records.decode_marker(record.payload))
+        elif record.type == log_records.SNAPSHOT_INSTALLED:
+            installed = log_records.decode_marker(record.payload)
             markers.add(installed)
             index.restart_after(installed[0], record.position)
         else:
@@ -324,7 +326,7 @@ class _EntryIndex:
         Raises:
             DataDirError: entries between it and the ones before are missing.
         """
-        first, last = formats.entries_span(record.payload)
+        first, last = log_records.entries_span(record.payload)
         if not self.first_index or first < self.first_index:
             self.first_index = first
         if first <= self._last_index:
@@ -340,7 +342,7 @@ class _EntryIndex:
 
     def last_entry(self) -> Entry | None:
         """Return the last entry, if there is one."""
-        return formats.decode_entries(self._last_payload)[-1] if self._last_payload else None
+        return log_records.decode_entries(self._last_payload)[-1] if self._last_payload else None
 
     def entries_after(self, index: int) -> Iterator[Entry]:
         """Read the entries after ``index`` from the disk, one record at a time.
@@ -354,14 +356,14 @@ class _EntryIndex:
         start = max((at for first, at in self.positions if first <= index + 1), default=self.positions[0][1])
         overwrites = deque(self._overwrites)
         for record_type, payload, position in self._wal.replay(start):
-            if record_type != formats.ENTRIES:
+            if record_type != log_records.ENTRIES:
                 continue
             while overwrites and overwrites[0][0] <= position:
                 overwrites.popleft()
-            first, last = formats.entries_span(payload)
+            first, last = log_records.entries_span(payload)
             end = min(last + 1, overwrites[0][1]) if overwrites else last + 1
             if end > max(first, index + 1):
                 try:
-                    yield from formats.decode_entries(payload)[max(0, index + 1 - first) : end - first]
-                except formats.RecordError as error:
+                    yield from log_records.decode_entries(payload)[max(0, index + 1 - first) : end - first]
+                except log_records.RecordError as error:
                     raise _foreign(self._wal.directory, error) from error

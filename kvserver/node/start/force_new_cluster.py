@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from kvserver.config import Config
-from kvserver.config.joining import CLUSTER_FOLDER
+from kvserver.config.join_flags import CLUSTER_FOLDER
 from kvserver.errors import DataDirError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.membership import promotion, removal
 from kvserver.node.start.data_dir import DataDir
 from kvserver.raft import ConfChange, ConfState, Entry, EntryType, HardState, InitialState
@@ -80,8 +80,8 @@ def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     last = initial.snapshot.index + len(initial.entries)
     entries = [Entry(term, last + at, EntryType.CONF_CHANGE, change.encode()) for at, change in enumerate(changes, 1)]
     hard_state = HardState(term, member_id, entries[-1].index)
-    written = [(formats.ENTRIES, payload) for payload in formats.encode_entries(entries)]
-    data_dir.wal.write([*written, (formats.HARD_STATE, formats.encode_hard_state(hard_state))])
+    written = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(entries)]
+    data_dir.wal.write([*written, (log_records.HARD_STATE, log_records.encode_hard_state(hard_state))])
     log.warning(
         "forced a new cluster of member %x alone, with all entries up to %d; removed: %s",
         member_id,

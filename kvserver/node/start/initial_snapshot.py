@@ -22,22 +22,22 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kvserver.auth.store import AuthStore
+from kvserver.bbolt.buckets import Surroundings
+from kvserver.bbolt.contents import Contents
+from kvserver.bbolt.etcd_log import entries_after, first_missing_write
+from kvserver.bbolt.pages import DatabaseError
+from kvserver.bbolt.reader import Database
 from kvserver.config import Config
 from kvserver.errors import DataDirError
-from kvserver.interop.buckets import Surroundings
-from kvserver.interop.contents import Contents
-from kvserver.interop.etcd_log import entries_after, first_missing_write
-from kvserver.interop.pages import DatabaseError
-from kvserver.interop.reader import Database
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.state_machine import StateHeader
-from kvserver.node.start import founding
+from kvserver.node.start import bootstrap
+from kvserver.node.start.bootstrap import ClusterView, Identity
 from kvserver.node.start.data_dir import open_data_dir
-from kvserver.node.start.founding import ClusterView, Identity
-from kvserver.node.start.pairing import FOUNDING_TERM
+from kvserver.node.start.wal_pairing import FOUNDING_TERM
 from kvserver.raft import ConfState
-from kvserver.runtime import Clock, SystemClock
 from kvserver.storage import FileSystem, Snapshotter, SnapshotWriter
+from kvserver.system.runtime import Clock, SystemClock
 from kvserver.version import ETCD_VERSION, PEER_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ class InitialSnapshot:
             digest = thread.submit(self._digest)
             bump = b"clock" if self.raise_by is None else self.raise_by.to_bytes(8, "big")
             content = (database.stored_digest() or digest.result()) + bump
-            identity = self.identity or founding.found(config, view, content)
+            identity = self.identity or bootstrap.found(config, view, content)
             index = len(identity.founders)
 
             def state() -> Iterator[bytes]:

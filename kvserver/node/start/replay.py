@@ -15,22 +15,22 @@ from itertools import groupby
 from kvserver.errors import KvError
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.replay import replay_puts
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.state_machine import LongEntry, StateMachine
 from kvserver.raft import ConfChangeError, Entry, EntryType, HardState, InitialState, Snapshot
 from kvserver.raft.confchange import apply_change
 
 log = logging.getLogger(__name__)
 
-_PUT = formats.PUT[0]
-_FORWARDED = formats.FORWARDED[0]
+_PUT = log_records.PUT[0]
+_FORWARDED = log_records.FORWARDED[0]
 
 
 def _is_put(entry: Entry) -> bool:
     data = entry.data
     if entry.type or not data:
         return False
-    return data[0] == _PUT or (data[0] == _FORWARDED and data[formats.FORWARDED_BYTES] == _PUT)
+    return data[0] == _PUT or (data[0] == _FORWARDED and data[log_records.FORWARDED_BYTES] == _PUT)
 
 
 def replay_committed(
@@ -97,7 +97,7 @@ def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
     def requests() -> Iterator[bytes]:
         for entry in entries:
             data = entry.data
-            yield data[1:] if data[0] == _PUT else data[formats.FORWARDED_BYTES + 1 :]
+            yield data[1:] if data[0] == _PUT else data[log_records.FORWARDED_BYTES + 1 :]
             machine.applied_index = entry.index
             machine.applied_term = entry.term
 
@@ -105,7 +105,7 @@ def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
     replay_puts(
         machine.store,
         requests(),
-        lambda request: machine.apply(Entry(0, 0, EntryType.NORMAL, formats.PUT + request), None),
+        lambda request: machine.apply(Entry(0, 0, EntryType.NORMAL, log_records.PUT + request), None),
     )
     machine.puts = machine.applied_index - uncounted
 

@@ -15,10 +15,10 @@ from collections.abc import Callable
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.service import outcome
-from kvserver.runtime import clock_problem
+from kvserver.system.runtime import clock_problem
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,8 @@ async def _propose(engine: Engine, revision: int) -> str:
         )
     try:
         await outcome(
-            lambda raw, done: engine.propose(formats.REVISION_BUMP, raw, None, done), formats.encode_revision(revision)
+            lambda raw, done: engine.propose(log_records.REVISION_BUMP, raw, None, done),
+            log_records.encode_revision(revision),
         )
     except KvError as error:
         return error.message

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from recipes.console.pages import (
     configurations,
+    cron_jobs,
     deleted,
     edit,
     keys,
@@ -11,16 +12,15 @@ from recipes.console.pages import (
     members,
     overview,
     partitions,
-    pools,
     publish,
-    searching,
+    queues,
+    search,
     services,
-    timetables,
     topics,
     users,
-    work_queues,
+    worker_pools,
 )
-from recipes.console.visit import Route
+from recipes.console.request_context import Route
 
 ROUTES = (
     Route("/", overview.show, needs_cluster=False),
@@ -29,13 +29,13 @@ ROUTES = (
     Route("/keys/delete", edit.show_delete, edit.delete),
     Route("/keys/deleted", deleted.show),
     Route("/keys/undelete", deleted.show_undelete, deleted.undelete),
-    Route("/search", searching.show),
+    Route("/search", search.show),
     Route("/services", services.show, services.change),
     Route("/locks", locks.show, locks.change),
-    Route("/queues", work_queues.show, work_queues.change),
+    Route("/queues", queues.show, queues.change),
     Route("/topics", topics.show),
-    Route("/work", pools.show),
-    Route("/timetables", timetables.show),
+    Route("/work", worker_pools.show),
+    Route("/timetables", cron_jobs.show),
     Route("/partitions", partitions.show),
     Route("/members", members.show, members.change),
     Route("/users", users.show, users.change),

@@ -10,13 +10,13 @@ from recipes._base.arguments import author
 from recipes.config.document import format_of
 from recipes.config.reports import ConfigRefusal
 from recipes.config.store import ConfigStore
-from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
-from recipes.console.difference import compare
+from recipes.console.diff import compare
+from recipes.console.formatting import many, readable
 from recipes.console.jsontext import lay_out
-from recipes.console.paging import paged
-from recipes.console.visit import Done, Follow, Page, Visit
-from recipes.console.wording import many, readable
+from recipes.console.pagination import paged
+from recipes.console.request_context import Done, Follow, Page, Visit
+from recipes.console.urls import RequestError
 from recipes.inventory.configurations import configurations
 
 VERSIONS = 20

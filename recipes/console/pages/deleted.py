@@ -6,14 +6,14 @@ import time
 from collections.abc import Sequence
 from contextlib import aclosing
 
-from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_losses
-from recipes._undo.plan import Fate, Reversal, plan_for_loss
-from recipes._undo.writing import UndoWriter
-from recipes.console.addresses import RequestError
-from recipes.console.ages import written_when
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import many, readable
+from recipes.console.formatting import many, readable
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.revision_ages import written_when
+from recipes.console.urls import RequestError
 from recipes.errors import ClientError, CompactedError
+from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
+from recipes.inventory.undelete.plan import Fate, Reversal, plan_for_loss
+from recipes.inventory.undelete.writer import UndoWriter
 
 DELETIONS = 20
 """Deletions that a page shows."""

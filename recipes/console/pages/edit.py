@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.config.document import format_of, read_document
 from recipes.config.reader import ConfigReader
 from recipes.console import values
-from recipes.console.addresses import RequestError
-from recipes.console.difference import compare_values
+from recipes.console.diff import compare_values
+from recipes.console.formatting import readable
 from recipes.console.jsontext import STYLES, lay_out, put_together, style_of
-from recipes.console.visit import Done, Follow, Page, Visit
-from recipes.console.wording import readable
+from recipes.console.request_context import Done, Follow, Page, Visit
+from recipes.console.urls import RequestError
 from recipes.errors import CompactedError, ConfigInvalidError
 
 VALUE_BYTES_MAX = 1_500_000

@@ -10,12 +10,12 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes.client.auth import Permission
 from recipes.client.client import Client
-from recipes.console import difference, values
-from recipes.console.ages import written_when
+from recipes.console import diff, values
+from recipes.console.formatting import readable
 from recipes.console.pages.users import own_permissions
+from recipes.console.request_context import Follow, Page, Visit
+from recipes.console.revision_ages import written_when
 from recipes.console.versions import Version, read_versions
-from recipes.console.visit import Follow, Page, Visit
-from recipes.console.wording import readable
 from recipes.errors import ClientError
 from recipes.inventory.tree import Entry, Level, read_level, read_level_with
 
@@ -115,9 +115,7 @@ async def _read_key(visit: Visit, key: bytes) -> dict[str, object]:
     old, new = query.number("old"), query.number("new")
     if old and new:
         before, after = await asyncio.gather(visit.kv.get(key, revision=old), visit.kv.get(key, revision=new))
-        details["compared"] = difference.compare_values(
-            before.value if before else None, after.value if after else None, key
-        )
+        details["compared"] = diff.compare_values(before.value if before else None, after.value if after else None, key)
         details["old"], details["new"] = old, new
     else:
         details["old"], details["new"] = _newest_two(versions.found)
@@ -131,7 +129,7 @@ def _glimpses(key: bytes, versions: Sequence[Version]) -> dict[int, str]:
         value = version.value or b""
         before = versions[place + 1].value if place + 1 < len(versions) else None
         small = len(value) + len(before or b"") < GLIMPSE_BYTES_MAX
-        lines = difference.compare_values(before, value, key) if before and small else []
+        lines = diff.compare_values(before, value, key) if before and small else []
         new = next((line.text for line in lines if line.sign == "+"), "")
         text = new or value[:GLIMPSE_BYTES_MAX].decode(errors="replace")
         found[version.revision] = text.strip().partition("\n")[0].rstrip()[:GLIMPSE_CHARS]

@@ -10,18 +10,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get
-from recipes.console.addresses import RequestError
-from recipes.console.ages import ages
 from recipes.console.confirmation import ask
-from recipes.console.paging import paged
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import readable
+from recipes.console.formatting import readable
+from recipes.console.pagination import paged
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.revision_ages import ages
+from recipes.console.urls import RequestError
 from recipes.inventory.catalog import Catalog
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.locks import GETS_MAX, Contender, Queue, queues, read_queues
-from recipes.rwlock import holding
+from recipes.locks.rwlock import holding
 
 LOOK_SECONDS = 2.0
 """How often it is looked for new ones."""

@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable
 
 from kvserver.proto import rpc_pb2
 from recipes.client.maintenance import Alarm
-from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
+from recipes.console.formatting import count, readable
 from recipes.console.monitor import INTERVAL_SECONDS
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import count, readable
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.urls import RequestError
 from recipes.errors import CompactedError
 
 DEFRAGMENT_SECONDS_MAX = 300.0

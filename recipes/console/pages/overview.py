@@ -7,10 +7,10 @@ import time
 from collections.abc import Sequence
 
 from recipes.console import charts
-from recipes.console.applications import NAMESPACES_MAX, application_concerns, summary
-from recipes.console.concerns import Concern, concerns, worst_first
+from recipes.console.cluster_alerts import Concern, concerns, worst_first
 from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX, Reading
-from recipes.console.visit import Page, Visit
+from recipes.console.recipe_alerts import NAMESPACES_MAX, application_concerns, summary
+from recipes.console.request_context import Page, Visit
 from recipes.errors import ClientError
 from recipes.inventory import space
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from recipes.console.applications import elsewhere
-from recipes.console.paging import paged
-from recipes.console.visit import Page, Visit
-from recipes.inventory.layout import RecipeKind
+from recipes.console.pagination import paged
+from recipes.console.recipe_alerts import elsewhere
+from recipes.console.request_context import Page, Visit
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
 from recipes.inventory.partitions import ROOT, read_group
 

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from recipes.config.records import ConfigVersion
 from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
-from recipes.console.addresses import Query, RequestError
-from recipes.console.difference import compare
+from recipes.console.diff import compare
+from recipes.console.formatting import readable
 from recipes.console.jsontext import lay_out, put_together, style_of
 from recipes.console.pages.configurations import address_of, follows, store_of, told, who
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import readable
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.urls import Query, RequestError
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from recipes.console.addresses import RequestError
-from recipes.console.applications import elsewhere
-from recipes.console.paging import paged
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import readable
+from recipes._base.instance import Status
+from recipes.console.formatting import readable
+from recipes.console.pagination import paged
+from recipes.console.recipe_alerts import elsewhere
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.urls import RequestError
 from recipes.formats import ROOT
-from recipes.instance import Status
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.services import ask_for, instances, services
 

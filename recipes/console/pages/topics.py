@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from recipes.console import values
-from recipes.console.applications import elsewhere
-from recipes.console.paging import paged
-from recipes.console.visit import Follow, Page, Visit
-from recipes.groupsubscriber.deadletters import DeadLetter, DeadLetters
-from recipes.inventory.layout import RecipeKind
+from recipes.console.pagination import paged
+from recipes.console.recipe_alerts import elsewhere
+from recipes.console.request_context import Follow, Page, Visit
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
-from recipes.subscriber import TopicKeys
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
+from recipes.pubsub.subscriber import TopicKeys
 
 LATEST = 10
 """Messages that a page shows, and dead letters of each group."""

@@ -9,12 +9,12 @@ from typing import cast
 
 from kvserver.errors import Code
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
-from recipes._base.remedies import AUTH_DISABLED_TEXT
+from recipes._base.error_classification import AUTH_DISABLED_TEXT
 from recipes.client.auth import Access, Permission
-from recipes.console.addresses import RequestError
 from recipes.console.confirmation import ask
-from recipes.console.visit import Done, Page, Visit
-from recipes.console.wording import readable
+from recipes.console.formatting import readable
+from recipes.console.request_context import Done, Page, Visit
+from recipes.console.urls import RequestError
 from recipes.errors import ClientError
 
 ROOT = "root"

@@ -6,8 +6,8 @@ from collections.abc import Callable, Coroutine
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
-from kvserver.inputs import InputTooLargeError, read_file, read_stream
-from kvserver.textfile import decode_text, readable
+from kvserver.system.bounded_input import InputTooLargeError, read_file, read_stream
+from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.document import DocumentFormat, format_of
@@ -17,7 +17,7 @@ from recipes.config.schema import schema_key
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import ClientError, ConfigInvalidError
 

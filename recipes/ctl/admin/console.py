@@ -12,12 +12,12 @@ import webbrowser
 from contextlib import suppress
 from dataclasses import replace
 
-from kvserver.inputs import read_file
-from kvserver.processes import on_stop_signals, run_server_loop
+from kvserver.system.bounded_input import read_file
+from kvserver.system.processes import on_stop_signals, run_server_loop
 from recipes.console.connection import Connection
 from recipes.console.options import Options, parse_listen
 from recipes.console.server import Console
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import credentials_of, endpoints_of, http_tls_context, tls_context
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.cron.workers import delete_job
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.layout import RecipeKind
-from recipes.inventory.timetables import runs, timetables
+from recipes.inventory.cron_jobs import runs, timetables
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.jobs.cron.workers import delete_job
 
 OUTPUT_WIDTH = 80
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected, print_json
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 
 

@@ -5,12 +5,12 @@ What tells a lock from an election is only what people call it, so each command 
 
 from __future__ import annotations
 
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import Json
 from recipes.ctl.core.application import connected, one_name, show
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.locks import queues
 

@@ -11,14 +11,14 @@ from tornado.httpserver import HTTPServer
 from tornado.web import Application, RedirectHandler, RequestHandler
 
 from kvserver.metrics import CONTENT_TYPE
-from kvserver.processes import on_stop_signals, run_server_loop
-from recipes.client.keys import to_bytes
+from kvserver.system.processes import on_stop_signals, run_server_loop
+from recipes.client.key_ranges import to_bytes
 from recipes.console.connection import Connection
 from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.live_catalog import Survey
 from recipes.inventory.metrics import RecipeCollector
-from recipes.inventory.survey import Survey
 
 TELL_SECONDS = 1.0
 """How soon it is said that the cluster is lost, or found again."""

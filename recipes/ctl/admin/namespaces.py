@@ -9,15 +9,15 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 from recipes.client.client import Client
-from recipes.client.keys import to_text
-from recipes.console.wording import many
+from recipes.client.key_ranges import to_text
+from recipes.console.formatting import many
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.inventory.growth import read_growth
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import sample_roles
 
 logger = logging.getLogger(__name__)

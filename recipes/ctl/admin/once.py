@@ -7,9 +7,9 @@ from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lives_of
-from recipes.once import Record as Work
+from recipes.jobs.once.once import Record as Work
 
 ROOT = "once/"
 END = "/record"

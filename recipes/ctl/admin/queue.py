@@ -7,11 +7,11 @@ from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.layout import RecipeKind
-from recipes.inventory.work_queues import work_queues
-from recipes.queue import Queue
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.queues import work_queues
+from recipes.jobs.queue.queue import Queue
 
 Record = dict[str, Json]
 

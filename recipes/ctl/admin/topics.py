@@ -7,12 +7,12 @@ from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, show
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import lost_by_group, shards, topics
-from recipes.subscriber import TopicKeys
-from recipes.topic import Topic
+from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.topic import Topic
 
 Record = dict[str, Json]
 

@@ -8,10 +8,10 @@ from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.layout import RecipeKind
-from recipes.inventory.pools import pools, read_pool
-from recipes.inventory.work_queues import inboxes
-from recipes.work import Work
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.queues import inboxes
+from recipes.inventory.worker_pools import pools, read_pool
+from recipes.jobs.work.work import Work
 
 Record = dict[str, Json]
 

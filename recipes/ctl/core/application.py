@@ -12,10 +12,10 @@ from typing import TypeVar
 
 import orjson
 
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import credentials_of, tls_context
 from recipes.errors import RecipeError

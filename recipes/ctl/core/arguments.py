@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 
 STOP_SIGNALS = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")

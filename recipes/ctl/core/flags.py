@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from recipes.ctl.core.exits import EXIT_BAD_FEATURE, CommandError
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, CommandError
 from recipes.ctl.core.gotext import format_duration, parse_bool, parse_duration, parse_int, quote
 
 Value = str | int | bool | list[str]

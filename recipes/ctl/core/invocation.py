@@ -1,8 +1,8 @@
 """One run of a command: its arguments, flags, streams and environment, and what is made of them when asked.
 
 A command gets an :class:`Invocation`, reads what it needs, prints through :meth:`Invocation.printer`, and ends early by
-raising :class:`~recipes.ctl.core.exits.CommandError`. The connection and the printer are made when first asked for:
-wrong arguments are found before wrong settings, and those before a server is missed, in etcdctl's order.
+raising :class:`~recipes.ctl.core.exit_codes.CommandError`. The connection and the printer are made when first asked
+for: wrong arguments are found before wrong settings, and those before a server is missed, in etcdctl's order.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from typing import TYPE_CHECKING, BinaryIO
 
-from kvserver.inputs import read_line
+from kvserver.system.bounded_input import read_line
 from recipes._base.environment import variables_of
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.exits import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError
 from recipes.ctl.core.flags import FlagError, FlagSet
 from recipes.ctl.core.gotext import raw
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import BinaryIO
 
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 
 PENDING_LINES_MAX = 10_000
 """Lines that wait for a stalled reader; further ones are counted and dropped."""

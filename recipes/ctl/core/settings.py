@@ -6,10 +6,10 @@ import os
 import sys
 from typing import TYPE_CHECKING, Protocol
 
-from kvserver.input_files import bounded_path
-from kvserver.inputs import read_file
+from kvserver.system.bounded_input import read_file
+from kvserver.system.input_files import bounded_path
 from recipes._base.environment import split_endpoints, split_user
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.transport import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Client, Credentials
 

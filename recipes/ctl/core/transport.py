@@ -5,7 +5,7 @@ because a command that makes one call should not spend most of its time on impor
 
 Rules for failures, as in the other client: what surely did not reach a server is sent again until the deadline; what
 only reads is also sent again when a server is unavailable. So is what another member or a fresh token may mend
-(:mod:`recipes._base.remedies`). Anything else fails with the server's own code and text.
+(:mod:`recipes._base.error_classification`). Anything else fails with the server's own code and text.
 
 Nothing happens between calls: whoever waits (for an answer, an event, a child process) does it in :meth:`Client.wait`,
 which keeps the connection going.
@@ -26,12 +26,12 @@ from google.protobuf.message import Message
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.version import KVSERVER_VERSION
-from kvserver.wire.client_machine import CallStream, ClientConnection
-from kvserver.wire.faults import GrpcError
+from kvserver.wire.client_connection import CallStream, ClientConnection
+from kvserver.wire.errors import GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
-from recipes._base.remedies import AUTH_DISABLED_TEXT, LEARNER_TEXT, wants_login, wants_other_member
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, CommandError
+from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, wants_login, wants_other_member
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, CommandError
 
 if TYPE_CHECKING:
     import ssl
@@ -424,7 +424,7 @@ class Client:
                 continue
             if error.sent and (not unavailable or refusals == REFUSALS_MAX):
                 if error.code == Code.PERMISSION_DENIED:
-                    from recipes.client.refusals import missing_right
+                    from recipes.client.permission_errors import missing_right
 
                     user = "" if self.credentials is None else self.credentials.user
                     self.missing_right = missing_right(path, payload, user)

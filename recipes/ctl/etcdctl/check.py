@@ -19,7 +19,7 @@ from math import inf
 from recipes.client.client import Client
 from recipes.client.tls import Tls
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.gotext import quote
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine

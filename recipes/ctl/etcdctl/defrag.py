@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.gotext import format_duration
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError

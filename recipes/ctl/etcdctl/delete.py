@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.gotext import quote
 from recipes.ctl.core.invocation import Invocation

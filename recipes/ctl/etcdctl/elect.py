@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from kvserver.errors import CompactedError
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from recipes._parts.leased_range import LeaseSearch
 from recipes.ctl.core.arguments import split_program
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
-from recipes.ctl.core.following import next_events
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.interrupts import Interrupts
 from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.resuming_watches import next_events
 from recipes.ctl.core.transport import CallError, Client
 from recipes.ctl.etcdctl.lock import owner_of, take_turn
+from recipes.locks.leased_range import LeaseSearch
 
 
 def run(invocation: Invocation) -> None:

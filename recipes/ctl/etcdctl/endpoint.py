@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from kvserver.errors import NO_VOTE_YET, Code
-from kvserver.inputs import read_file
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from kvserver.system.bounded_input import read_file
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import Health
 from recipes.ctl.core.settings import endpoints_of, make_client
@@ -124,7 +124,7 @@ def status(invocation: Invocation) -> None:
 
 def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, str]:
     """Return a server's certificate and its metrics, as far as they can be read."""
-    from recipes.client.certificates import read_metrics
+    from recipes.client.cert_expiry import read_metrics
     from recipes.client.endpoints import Endpoint
 
     tls = invocation.client().tls
@@ -157,7 +157,7 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
 def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
     """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
     from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
-    from recipes.client.certificates import days_left
+    from recipes.client.cert_expiry import days_left
 
     flags = invocation.flags
     for endpoint, page in pages.items():

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet, linearizable
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.auth import call
 
@@ -12,7 +12,7 @@ def grant_recipe(invocation: Invocation) -> None:
     """Let a role do what a recipe needs."""
     if len(invocation.words) != 3:
         raise bad_args("role grant-recipe command requires role name, recipe and name as its argument")
-    from recipes.permissions import permissions
+    from recipes.inventory.permissions import permissions
 
     role, recipe, name = invocation.words
     try:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
-from kvserver.textfile import readable
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from kvserver.system.textfile import readable
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
 from recipes.ctl.core.printers.table import TablePrinter

@@ -8,7 +8,7 @@ import sys
 import time
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError, Client

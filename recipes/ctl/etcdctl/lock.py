@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing, nullcontext
 
 from recipes.ctl.core.arguments import seconds_of, stop_signal_of
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.system import WatchdogLink
@@ -38,6 +38,6 @@ def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *
     if stop_signal_of(invocation) and (not watched or flags.on("keep-running")):
         raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: give only one of them")
     with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
-        from recipes.ctl.etcdctl.turn import Turn  # loads while the watchdog starts
+        from recipes.ctl.etcdctl.contender import Turn  # loads while the watchdog starts
 
         Turn(invocation, value, program, link).take()

@@ -19,7 +19,7 @@ from typing import TypeVar
 from kvserver.errors import NoSpaceError
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
-from recipes._base.models import to_value
+from recipes._base.serialization import to_value
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
 from recipes.client.tls import Tls
@@ -27,7 +27,7 @@ from recipes.client.txn import Delete, Put
 from recipes.client.types import WatchEvent
 from recipes.client.watcher import Watcher
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from kvserver.inputs import InputTooLargeError, read_stream
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from kvserver.system.bounded_input import InputTooLargeError, read_stream
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvserver.proto import auth_pb2, rpc_pb2
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.flags import FlagSet
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.ranges import resolve

@@ -9,7 +9,7 @@ from typing import BinaryIO
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_INTERRUPTED, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_INTERRUPTED, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.core.transport import CallError, Client

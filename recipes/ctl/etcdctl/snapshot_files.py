@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from kvserver.bbolt.contents import Contents
 from kvserver.config import Config
+from kvserver.config.flag_parsing import parse_urls
 from kvserver.errors import KvError, StartupError
-from kvserver.flags import parse_urls
-from kvserver.interop.contents import Contents
 from kvserver.mvcc import Store
 from kvserver.mvcc.requests import apply_range, check_range
 from kvserver.node.core.transport import whole
@@ -21,7 +21,7 @@ from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, make_
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvserver.storage import OsFileSystem
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import FileHash, FileStatus
 from recipes.ctl.core.progress import ProgressLine

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from io import BytesIO
 
-from kvserver.inputs import STDIN, InputTooLargeError, read_line
 from kvserver.proto import rpc_pb2
+from kvserver.system.bounded_input import STDIN, InputTooLargeError, read_line
 from recipes.ctl.core.commands import Command, UnknownCommandError
-from recipes.ctl.core.exits import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError
 from recipes.ctl.core.gotext import parse_int, quote
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.scanning import scan_comparison, split_words
 from recipes.ctl.core.settings import request_bytes_max
+from recipes.ctl.core.tokenizer import scan_comparison, split_words
 from recipes.ctl.core.transport import CallError
 from recipes.ctl.etcdctl.delete import delete_request, leave_time_to_interrupt
 from recipes.ctl.etcdctl.get import range_request

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvserver.inputs import read_line
 from kvserver.proto import auth_pb2, rpc_pb2
-from kvserver.textfile import readable
-from recipes.ctl.core.exits import bad_args
+from kvserver.system.bounded_input import read_line
+from kvserver.system.textfile import readable
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.auth import call
 

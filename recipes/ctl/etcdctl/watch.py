@@ -8,11 +8,11 @@ from collections.abc import Callable
 from queue import Queue
 from typing import NamedTuple
 
-from kvserver.inputs import InputTooLargeError, read_line
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
+from kvserver.system.bounded_input import InputTooLargeError, read_line
 from recipes._base.environment import variables_of
-from recipes.ctl.core.exits import (
+from recipes.ctl.core.exit_codes import (
     EXIT_ERROR,
     EXIT_INTERRUPTED,
     EXIT_INVALID_INPUT,
@@ -20,11 +20,11 @@ from recipes.ctl.core.exits import (
     bad_args,
 )
 from recipes.ctl.core.flags import FlagError, FlagSet
-from recipes.ctl.core.following import ResumingWatches, Watch, cancel_text
 from recipes.ctl.core.gotext import quote, raw
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.scanning import split_words
+from recipes.ctl.core.resuming_watches import ResumingWatches, Watch, cancel_text
 from recipes.ctl.core.settings import request_bytes_max
+from recipes.ctl.core.tokenizer import split_words
 from recipes.ctl.core.transport import CallError
 from recipes.ctl.tree import watch_command
 

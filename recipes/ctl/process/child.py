@@ -9,14 +9,14 @@ import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.process.messages import Message
 from recipes.ctl.process.streams import OutputRelay
 from recipes.ctl.process.system import shared_time
 from recipes.ctl.process.watchdog import TERM_SHARE
 
 if TYPE_CHECKING:
-    from recipes.held import Held
+    from recipes.locks.fencing import Held
 
 EXIT_KVCTL_FAILED = 125
 EXIT_NOT_EXECUTABLE = 126

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_KVCTL_FAILED
 from recipes.ctl.process.supervisor import Supervisor

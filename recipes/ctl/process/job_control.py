@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
 
-from kvserver.processes import on_stop_signals
+from kvserver.system.processes import on_stop_signals
 
 RETRY_SECONDS = 0.1
 """The pause before a program may ask again for a terminal that kvctl does not have."""

@@ -8,7 +8,7 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import BinaryIO
 
-from kvserver.input_files import anonymous_file
+from kvserver.system.input_files import anonymous_file
 from recipes.ctl.core.log import write_unbuffered
 from recipes.ctl.core.programs import descriptor_of
 

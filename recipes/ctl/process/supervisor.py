@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self, TypedDict, TypeVar, Unpack
 
 from recipes.ctl.core.arguments import stop_signal_of
-from recipes.ctl.core.exits import CommandError
+from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.programs import descriptor_of
 from recipes.ctl.process.child import EXIT_BY_SIGNAL, EXIT_KVCTL_FAILED, Child, ProgramExit, ProgramStartError
@@ -23,7 +23,7 @@ from recipes.ctl.process.streams import OutputRelay, input_from
 from recipes.ctl.process.system import ProcessTree, WatchdogLink
 
 if TYPE_CHECKING:
-    from recipes.held import Held
+    from recipes.locks.fencing import Held
 
 T = TypeVar("T")
 

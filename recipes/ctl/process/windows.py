@@ -20,7 +20,7 @@ import time
 from contextlib import ExitStack, suppress
 from queue import Empty, SimpleQueue
 
-from kvserver import windows
+from kvserver.system import windows
 from recipes.ctl.process.messages import Message, encode, take_messages
 
 READ_BYTES = 65536

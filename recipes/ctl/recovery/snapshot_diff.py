@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
-from recipes.client.keys import resolve
-from recipes.client.listing import list_range
+from recipes.client.key_ranges import resolve
+from recipes.client.pagination import list_range
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.etcdctl.snapshot_files import keys_in
 from recipes.ctl.recovery.keydiff import key_lines

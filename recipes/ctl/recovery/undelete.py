@@ -10,25 +10,25 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
-from kvserver.inputs import read_line
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
-from recipes._undo.losses import Loss, losses_backwards, newest_revision, read_losses
-from recipes._undo.moments import local, locate, parse_moment, sighting_of_any, times_of
-from recipes._undo.plan import Fate, Reversal, make_plan, plan_for_loss
-from recipes._undo.writing import UndoWriter
+from kvserver.system.bounded_input import read_line
 from recipes.client.client import Client
-from recipes.client.keys import resolve
-from recipes.client.listing import list_range
+from recipes.client.key_ranges import resolve
+from recipes.client.pagination import list_range
 from recipes.client.types import Json
 from recipes.ctl.core.application import connected, show
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import parse_duration
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.core.settings import credentials_of
 from recipes.ctl.recovery.keydiff import key_lines, key_name
 from recipes.errors import ClientError, CompactedError
+from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
+from recipes.inventory.undelete.plan import Fate, Reversal, make_plan, plan_for_loss
+from recipes.inventory.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
+from recipes.inventory.undelete.writer import UndoWriter
 
 SHOWN = 20
 """Keys of each fate that are shown before the question."""

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
+from recipes._base.instance import Status
 from recipes.formats import ROOT, Native
-from recipes.instance import Status
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ _WEIGHT_TOLERANCE = 0.002
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An instance that wants calls; the other attributes are those of :class:`~recipes.instance.Instance`.
+    """An instance that wants calls; the other attributes are those of :class:`~recipes._base.instance.Instance`.
 
     Attributes:
         host: The name or IP address in ``address``; empty if that has none, as the path of a socket.

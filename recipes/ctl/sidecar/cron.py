@@ -10,15 +10,11 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Literal
 
-from kvserver.inputs import InputTooLargeError, read_file, read_stream
+from kvserver.system.bounded_input import InputTooLargeError, read_file, read_stream
 from recipes.client.client import Client
-from recipes.cron import LATE_SECONDS_MAX
-from recipes.cron.programs import ProgramCron
-from recipes.cron.report import RunReport
-from recipes.cron.run_job import HeldRun
 from recipes.ctl.core.application import show
 from recipes.ctl.core.arguments import seconds_of
-from recipes.ctl.core.exits import CommandError, bad_args
+from recipes.ctl.core.exit_codes import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child
 from recipes.ctl.process.command import supervised
@@ -26,6 +22,10 @@ from recipes.ctl.process.supervisor import SIGQUIT, Supervisor, first_of
 from recipes.ctl.process.system import through_shell
 from recipes.ctl.sidecar.crontab import Crontab, CrontabEntry
 from recipes.ctl.sidecar.serving import on_hangup
+from recipes.jobs.cron.cron import LATE_SECONDS_MAX
+from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.program_cron import ProgramCron
+from recipes.jobs.cron.run_report import RunReport
 
 TAIL_BYTES = 2048
 """The output that is kept of a run; the store has a hundred runs of each job."""

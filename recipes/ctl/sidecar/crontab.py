@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from datetime import UTC, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from kvserver.textfile import decode_text, typographic_hint
-from recipes.cron.schedule import CronExpression, Every, Schedule
+from kvserver.system.textfile import decode_text, typographic_hint
+from recipes.jobs.cron.schedule import CronExpression, Every, Schedule
 
 _NAME = re.compile(r"#\s*job:\s*([\w.-]+)", re.IGNORECASE)
 _MEANT_AS_NAME = re.compile(r"#\s*job:", re.IGNORECASE)

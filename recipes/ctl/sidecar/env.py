@@ -19,20 +19,20 @@ from typing_extensions import TypeAliasType
 
 from recipes.client.client import Client
 from recipes.client.retry import Retry
-from recipes.config.hot import HotConfig
+from recipes.config.hot_config import HotConfig
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
-from recipes.ctl.sidecar.checks import OutsideCheck
+from recipes.ctl.sidecar.health_checks import OutsideCheck
 from recipes.ctl.sidecar.readiness import ReadinessListener
 from recipes.ctl.sidecar.serving import when_reachable
 from recipes.ctl.sidecar.variables import variables_from
 from recipes.errors import ClientError, ConfigInvalidError, SessionLostError
-from recipes.lock import Lock
+from recipes.locks.lock import Lock
 
 logger = logging.getLogger(__name__)
 

@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
-from recipes.ctl.core.exits import EXIT_NOT_FREE, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor, first_of
 from recipes.errors import AcquireTimeoutError, AcquireUnavailableError, UnfinishedError
-from recipes.once import NotBegunError, Once
+from recipes.jobs.once.once import NotBegunError, Once
 
 
 class NotDoneError(Exception):

@@ -9,11 +9,11 @@ from recipes._base.arguments import whole_number
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.arguments import seconds_of
-from recipes.ctl.core.exits import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import OutcomeUnknownError, QueueFullError
-from recipes.queue import Queue
-from recipes.topic import MESSAGE_BYTES_MAX, Topic
+from recipes.jobs.queue.queue import Queue
+from recipes.pubsub.topic import MESSAGE_BYTES_MAX, Topic
 
 
 def push(invocation: Invocation) -> None:

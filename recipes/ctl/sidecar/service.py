@@ -14,21 +14,21 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
+from recipes._base.instance import Status
 from recipes.client.client import Client
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
-from recipes.ctl.core.exits import bad_args
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import ProgramExit
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
-from recipes.ctl.sidecar.checks import OutsideCheck
+from recipes.ctl.sidecar.health_checks import OutsideCheck
 from recipes.ctl.sidecar.readiness import LOOPBACK, notify
+from recipes.discovery.registration import Registration
+from recipes.discovery.registry import Registry
 from recipes.formats import format_of
-from recipes.instance import Status
-from recipes.registration import Registration
-from recipes.registry import Registry
 
 logger = logging.getLogger(__name__)
 

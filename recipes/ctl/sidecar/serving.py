@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from importlib.util import find_spec
 from typing import TypeVar
 
-from kvserver.processes import on_stop_signals
+from kvserver.system.processes import on_stop_signals
 from recipes.client.retry import Retry
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 
 logger = logging.getLogger(__name__)
 

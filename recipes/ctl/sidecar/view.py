@@ -15,10 +15,10 @@ import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from recipes._parts.filecache import State
-from recipes._parts.mirror import Change, Mirror
+from recipes._core.file_cache import State
+from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
-from recipes.client.keys import to_bytes, to_text
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import BACKOFF_SECONDS_MAX
 from recipes.ctl.sidecar.backends import service_of
 from recipes.errors import ClientError, StoreReplacedError

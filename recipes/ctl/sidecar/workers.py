@@ -18,23 +18,24 @@ from functools import partial
 from typing import TypeVar
 
 from recipes._base.arguments import plain_name, whole_number
-from recipes._parts.handling import handle
-from recipes._parts.isolation import isolation_seconds
+from recipes._core.crash_isolation import isolation_seconds
+from recipes._core.handler_runner import handle
+from recipes._core.redelivery import retry_seconds
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
-from recipes.ctl.core.exits import CommandError, bad_args
+from recipes.ctl.core.exit_codes import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor, first_of
 from recipes.errors import ClientError
-from recipes.groupsubscriber import Delivery
-from recipes.groupsubscriber.programs import ProgramSubscriber
-from recipes.held import Held
-from recipes.partitioner import Partition
-from recipes.queue import Queue
-from recipes.queue.job import Job, retry_seconds
-from recipes.subscriber import TopicKeys
+from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.queue import Queue
+from recipes.locks.fencing import Held
+from recipes.primitives.partitioner.partitioner import Partition
+from recipes.pubsub.consumer_group.group_subscriber import Delivery
+from recipes.pubsub.consumer_group.program_subscriber import ProgramSubscriber
+from recipes.pubsub.subscriber import TopicKeys
 
 logger = logging.getLogger(__name__)
 

@@ -29,7 +29,9 @@ BACKLOG_SHARE = 0.9
 """A run ends early when so much of its backlog is done: workers without items would lower the rate."""
 
 _PROCESSES = multiprocessing.get_context("forkserver")
-_PROCESSES.set_forkserver_preload([__name__, "recipes.sync.queue", "redis.asyncio", "dramatiq.brokers.redis"])
+_PROCESSES.set_forkserver_preload(
+    [__name__, "recipes.sync.jobs.queue.queue", "redis.asyncio", "dramatiq.brokers.redis"]
+)
 
 
 @dataclass(frozen=True, slots=True)

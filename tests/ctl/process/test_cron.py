@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client
-from recipes.inventory.timetables import CronRun, runs
+from recipes.inventory.cron_jobs import CronRun, runs
 from tests.ctl.process.launching import PATIENCE, STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, launched, line_of
 
 pytestmark = pytest.mark.asyncio

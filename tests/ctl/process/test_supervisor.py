@@ -16,10 +16,10 @@ from types import SimpleNamespace
 import pytest
 import pytest_asyncio
 
-from recipes.ctl.core.exits import CommandError
+from recipes.client.session import LostEvent
+from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.process.child import ProgramStartError
 from recipes.ctl.process.supervisor import Supervisor
-from recipes.session import LostEvent
 from tests.ctl.process.host import HOST, supervisor_on
 from tests.ctl.process.launching import end_of, launched, line_of
 from tests.support.waiting import eventually

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from recipes import Client, Queue, Topic, groupsubscriber
+from recipes import Client, Queue, Topic
+from recipes.pubsub.consumer_group import group_subscriber
 from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here, line_of
 from tests.support.waiting import eventually
 
@@ -161,7 +162,7 @@ async def test_a_lost_claim_ends_the_program_and_the_worker_goes_on(endpoint: st
 async def test_a_shard_is_handed_over_only_when_its_program_is_gone(
     endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(groupsubscriber, "DRAIN_SECONDS", 0)
+    monkeypatch.setattr(group_subscriber, "DRAIN_SECONDS", 0)
     await Topic(kv, "mail").publish("a")
     script = 'cd "$0"; trap "touch told" TERM; touch begun; until [ -e go ]; do sleep 0.05; done'
     words = (*TopicSide.works, "--count=1", "--drain=0", "--kill-after=5m", "--", "sh", "-c", script, str(tmp_path))

@@ -19,10 +19,10 @@ import pytest
 from recipes.ctl.cli import main
 from recipes.ctl.sidecar import resolver
 from recipes.ctl.sidecar.backends import Backend, scale_weights
-from recipes.ctl.sidecar.template import keeper
-from recipes.ctl.sidecar.template.keeper import Debouncer
+from recipes.ctl.sidecar.template import updater
 from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
 from recipes.ctl.sidecar.template.targets import TargetFile
+from recipes.ctl.sidecar.template.updater import Debouncer
 from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
 from tests.ctl.sidecar.conftest import Hosts
@@ -249,7 +249,7 @@ class StoppedError(Exception):
 def test_it_is_ready_with_a_file_that_has_to_stay(
     once: Once, store: str, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
 ) -> None:
-    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
     SOURCE.write_text("{{ service('down') }}")
     outage = [f"--endpoints=127.0.0.1:{refusing_port()}", "--command-timeout=50ms"]
     with pytest.raises(StoppedError):
@@ -260,8 +260,8 @@ def test_it_is_ready_with_a_file_that_has_to_stay(
 def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
     once: Once, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
-    monkeypatch.setattr(keeper, "RETRY_SECONDS_MIN", 0.01)
+    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "RETRY_SECONDS_MIN", 0.01)
     with pytest.raises(StoppedError):
         once("in.j2:first", "--once=false", "--reload=echo >> attempts; test $(wc -l < attempts) = 3")
     assert (Path("first").read_text(), Path("attempts").read_text()) == ("new\n", "\n" * 3)
@@ -270,7 +270,7 @@ def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
 def test_a_host_name_that_resolves_later_causes_a_round(
     once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeper, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.01)
     hosts["a.test"] = lambda: ["10.0.0.1"] if Path("other").exists() else []
     SOURCE.write_text("{{ resolve('a.test')[0] }}")

@@ -13,18 +13,18 @@ import sys
 from collections.abc import Iterable
 from contextlib import closing
 
-from kvserver.node.core import formats
+from kvserver.node.core import log_records
 from kvserver.raft import Entry
 from kvserver.storage.fs import OsFileSystem
 from kvserver.storage.wal import Wal
 
 FIELDS = {
-    formats.PUT: "put",
-    formats.DELETE_RANGE: "delete_range",
-    formats.TXN: "txn",
-    formats.COMPACT: "compaction",
-    formats.LEASE_GRANT: "lease_grant",
-    formats.LEASE_REVOKE: "lease_revoke",
+    log_records.PUT: "put",
+    log_records.DELETE_RANGE: "delete_range",
+    log_records.TXN: "txn",
+    log_records.COMPACT: "compaction",
+    log_records.LEASE_GRANT: "lease_grant",
+    log_records.LEASE_REVOKE: "lease_revoke",
 }
 """The kinds of entries that the checkers know, with their fields in etcd's ``InternalRaftRequest``."""
 
@@ -39,10 +39,10 @@ def history_of(logs: Iterable[Iterable[tuple[int, bytes]]]) -> list[Entry]:
     for records in logs:
         terms = {0: 0}
         for kind, payload in records:
-            if kind == formats.SNAPSHOT_INSTALLED:
-                terms = dict([formats.decode_marker(payload)])
-            elif kind == formats.ENTRIES:
-                for entry in formats.decode_entries(payload):
+            if kind == log_records.SNAPSHOT_INSTALLED:
+                terms = dict([log_records.decode_marker(payload)])
+            elif kind == log_records.ENTRIES:
+                for entry in log_records.decode_entries(payload):
                     terms[entry.index] = entry.term
                     link = (entry, terms[entry.index - 1])
                     if links.setdefault((entry.term, entry.index), link) != link:
@@ -70,16 +70,16 @@ def describe(data_dirs: Iterable[str]) -> dict[str, object]:
     requests = []
     for entry in entries:
         data = entry.data
-        if data.startswith(formats.FORWARDED):
-            data = data[formats.FORWARDED_BYTES :]
-        if data.startswith(formats.NAMED):
-            _, _, data = formats.decode_name(data)
+        if data.startswith(log_records.FORWARDED):
+            data = data[log_records.FORWARDED_BYTES :]
+        if data.startswith(log_records.NAMED):
+            _, _, data = log_records.decode_name(data)
         if data[:1] in FIELDS:
             requests.append({"field": FIELDS[data[:1]], "message": base64.b64encode(data[1:]).decode()})
     return {
         "requests": requests,
         "leaders": len({entry.term for entry in entries}),
-        "transfers": sum(kind == formats.SNAPSHOT_INSTALLED for records in logs for kind, _ in records),
+        "transfers": sum(kind == log_records.SNAPSHOT_INSTALLED for records in logs for kind, _ in records),
     }
 
 

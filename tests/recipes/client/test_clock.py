@@ -3,7 +3,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes.client.clock import LeaseClock, SessionState
+from recipes.client.lease_clock import LeaseClock, SessionState
 
 
 def test_suspended_after_half_the_ttl_and_lost_at_the_deadline() -> None:

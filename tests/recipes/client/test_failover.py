@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, UnavailableError
+from recipes.client.connection_pool import AVOID_SECONDS_MAX, FORGIVEN_SECONDS, Pool, Server
 from recipes.client.endpoints import parse_endpoints
-from recipes.client.pool import AVOID_SECONDS_MAX, FORGIVEN_SECONDS, Pool, Server
 from recipes.client.settings import ChannelConfig
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember

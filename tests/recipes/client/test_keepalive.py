@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from recipes import Client, Session, SessionState
-from recipes.client import clock
+from recipes.client import lease_clock
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
 
@@ -46,7 +46,7 @@ async def test_the_deadline_counts_from_the_sending_of_a_renewal_not_from_its_an
             with pytest.raises(TimeoutError):
                 await events.next(0.3)
         assert lease.acknowledged_at == before
-        released_at = clock.now()
+        released_at = lease_clock.now()
         proxy.restore()
         async with asyncio.timeout(SECONDS):
             while lease.acknowledged_at == before:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Put
-from recipes.client import listing
-from recipes.client.listing import list_range
+from recipes.client import pagination
+from recipes.client.pagination import list_range
 from recipes.testing import drop_connection
 from tests.recipes.conftest import THROUGH_PROXY
 from tests.support.etcd import OLD, newest
@@ -18,7 +18,7 @@ COUNT = 700
 
 async def filled(kv: Client, monkeypatch: pytest.MonkeyPatch) -> int:
     """Put keys, more than a page has; return the revision."""
-    monkeypatch.setattr(listing, "PAGE_KEYS", 50)
+    monkeypatch.setattr(pagination, "PAGE_KEYS", 50)
     result = None
     for start in range(0, COUNT, 100):
         result = await kv.txn(then=[Put(f"k{number:04}", "x" * 500) for number in range(start, start + 100)])
@@ -40,7 +40,7 @@ async def test_a_large_range_comes_whole_whatever_the_server_offers(
 
 async def test_a_stream_that_breaks_goes_on_where_it_was(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await filled(kv, monkeypatch)
-    parts = listing.stream_parts
+    parts = pagination.stream_parts
     broken = []
 
     async def breaking(rpc: object, request: object) -> object:
@@ -50,6 +50,6 @@ async def test_a_stream_that_breaks_goes_on_where_it_was(kv: Client, monkeypatch
                 broken.append(len(part.kvs))
                 drop_connection(kv)
 
-    monkeypatch.setattr(listing, "stream_parts", breaking)
+    monkeypatch.setattr(pagination, "stream_parts", breaking)
     found, _ = await list_range(kv.rpc, kv.namespace + b"k", kv.namespace + b"l")
     assert len(found) == COUNT

@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.wire import client as wire
 from recipes import Client, Get, Put
-from recipes.client import pool
+from recipes.client import connection_pool
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.support.waiting import SECONDS_MAX
 
@@ -45,7 +45,7 @@ async def test_the_server_survives_closed_clients(
     kv: Client, endpoint: str, namespace: str, is_cancelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wire, "FINISH_SECONDS_MAX", SECONDS_MAX)
-    monkeypatch.setattr(pool, "CLOSE_SECONDS_MAX", SECONDS_MAX)
+    monkeypatch.setattr(connection_pool, "CLOSE_SECONDS_MAX", SECONDS_MAX)
     await fill(kv)
     for _ in range(5):
         async with Client(endpoint, namespace=namespace, timeout=SECONDS_MAX) as leaving:

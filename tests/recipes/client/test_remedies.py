@@ -14,7 +14,7 @@ from kvserver.errors import Code
 from kvserver.wire.handlers import ServerStream, StreamHandler, StreamMethod
 from kvserver.wire.server import GrpcServer
 from recipes import Client, ClientError, OutcomeUnknownError, Session
-from recipes.client.pool import Pool
+from recipes.client.connection_pool import Pool
 from recipes.ctl.cli import main
 from tests.recipes.client.members import listen
 

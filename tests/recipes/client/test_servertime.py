@@ -16,8 +16,8 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Tls
-from recipes.client import servertime
-from recipes.client.servertime import servers_now
+from recipes.client import server_clock
+from recipes.client.server_clock import servers_now
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX
@@ -32,7 +32,7 @@ def shift(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Sets this machine's clock wrong by so many seconds."""
 
     def set_by(seconds: float) -> None:
-        monkeypatch.setattr(servertime, "time", SimpleNamespace(time=lambda: time.time() + seconds))
+        monkeypatch.setattr(server_clock, "time", SimpleNamespace(time=lambda: time.time() + seconds))
 
     return set_by
 
@@ -41,7 +41,7 @@ def shift(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every answer is waited for, however busy the machine is."""
     for name in ("ANSWER_SECONDS_MAX", "LATECOMERS_SECONDS", "TICK_SECONDS_MAX"):
-        monkeypatch.setattr(servertime, name, SECONDS_MAX)
+        monkeypatch.setattr(server_clock, name, SECONDS_MAX)
 
 
 async def error_of(kv: Client, ahead: float = 0.0) -> float:
@@ -139,8 +139,8 @@ async def test_an_outage_leaves_the_last_known_time(
     async with await client_of(members, 0) as kv:
         await servers_now(kv)
         members[0].silent = True
-        monkeypatch.setattr(servertime, "ANSWER_SECONDS_MAX", 0.2)
-        monkeypatch.setattr(servertime, "read_date", asking := Mock(wraps=servertime.read_date))
+        monkeypatch.setattr(server_clock, "ANSWER_SECONDS_MAX", 0.2)
+        monkeypatch.setattr(server_clock, "read_date", asking := Mock(wraps=server_clock.read_date))
         shift(HOUR)
         assert await error_of(kv) < 0.05
         assert asking.call_count == 1
@@ -156,5 +156,5 @@ async def test_without_http_the_own_clock_counts_with_one_warning(
             shift(HOUR + 10)
             assert await error_of(kv, HOUR + 10) < 0.05
             shift(HOUR)
-    warnings = [one for one in caplog.records if (one.name, one.levelno) == (servertime.__name__, logging.WARNING)]
+    warnings = [one for one in caplog.records if (one.name, one.levelno) == (server_clock.__name__, logging.WARNING)]
     assert ["this machine's clock" in record.getMessage() for record in warnings] == [True]

@@ -14,9 +14,9 @@ import pytest_asyncio
 
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
-from recipes.client.clock import now
+from recipes.client.lease_clock import now
 from recipes.ctl.core import transport
-from recipes.ctl.core.following import next_events
+from recipes.ctl.core.resuming_watches import next_events
 from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from recipes.console import concerns, monitor, surveying
+from recipes.console import cluster_alerts, monitor, on_demand_catalog
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
@@ -18,9 +18,9 @@ from tests.recipes.console.people import Person
 @pytest.fixture(autouse=True)
 def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets pages wait for the survey, for members and for instances, however busy the machine is."""
-    monkeypatch.setattr(surveying, "FIRST_SECONDS", 60)
+    monkeypatch.setattr(on_demand_catalog, "FIRST_SECONDS", 60)
     monkeypatch.setattr(monitor, "ANSWER_SECONDS_MAX", 30)
-    monkeypatch.setattr(concerns, "SLOW_SECONDS", 30)
+    monkeypatch.setattr(cluster_alerts, "SLOW_SECONDS", 30)
     monkeypatch.setattr(services, "ANSWER_SECONDS_MAX", 30)
 
 

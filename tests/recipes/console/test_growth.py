@@ -14,7 +14,7 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.inventory import backlog, growth, space
-from recipes.inventory.lag import Lag
+from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.console.people import Person
 from tests.recipes.inventory.test_backlogs import fill

@@ -9,14 +9,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from recipes import Client
-from recipes.console.addresses import Query
 from recipes.console.connection import Connection
-from recipes.console.live import follow
+from recipes.console.live_updates import follow
 from recipes.console.options import Options
 from recipes.console.pages import keys
+from recipes.console.request_context import Page, Visit
 from recipes.console.server import Console
-from recipes.console.visit import Page, Visit
-from recipes.console.visitors import Visitors
+from recipes.console.sessions import Visitors
+from recipes.console.urls import Query
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.people import Person
 

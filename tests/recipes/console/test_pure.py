@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes.console import values
-from recipes.console.addresses import Query, address
 from recipes.console.jsontext import STYLES, lay_out, put_together, style_of
 from recipes.console.rendering import FOLDER
+from recipes.console.urls import Query, address
 
 documents = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),

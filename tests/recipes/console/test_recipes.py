@@ -33,8 +33,8 @@ from recipes import (
 )
 from recipes.config import reports
 from recipes.console.server import Console
-from recipes.cron.report import RunReport
 from recipes.inventory.services import instances
+from recipes.jobs.cron.run_report import RunReport
 from tests.recipes.console.people import Person
 from tests.support.waiting import eventually
 
@@ -110,7 +110,7 @@ async def test_what_is_in_work_does_not_wait_and_says_since_when(
     async with work.worker("ada", ttl=600) as ada:
         job = await ada.next(timeout=SECONDS)
         await console._visitors.anybody.monitor.look_again()
-        monkeypatch.setattr("recipes.console.ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
+        monkeypatch.setattr("recipes.console.revision_ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
         page = await look("/queues", queue="thumbnails")
         assert "0 waiting, 1 for later, 1 in work" in page
         assert re.search(f"{job.id} (more than )?2 h ago", page)
@@ -268,7 +268,7 @@ async def test_dead_letters_of_a_consumer_group(kv: Client, look: Open) -> None:
 async def test_inboxes_are_shown_with_their_pool_and_not_as_queues(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.inventory.work_queues.PAGE_KEYS", 2)
+    monkeypatch.setattr("recipes.inventory.queues.PAGE_KEYS", 2)
     work = Work(kv, "thumbnails")
     await Queue(kv, "mail@eu").put("not an inbox")
     for worker in ("ada", "ada", "ada", "ada-2"):

@@ -11,10 +11,10 @@ import pytest_asyncio
 
 from recipes import Client, Lock, Queue, Registry
 from recipes.console.connection import Connection
+from recipes.console.on_demand_catalog import SurveyOnDemand
 from recipes.console.options import Options
 from recipes.console.server import Console
-from recipes.console.surveying import SurveyOnDemand
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.key_classifier import RecipeKind
 from tests.recipes.console.people import Person
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess

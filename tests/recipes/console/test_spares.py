@@ -7,7 +7,7 @@ import pytest
 from kvserver.proto.healing_pb2 import ReportResponse
 from recipes.client.cluster import Member
 from recipes.client.maintenance import MemberStatus
-from recipes.console.concerns import concerns
+from recipes.console.cluster_alerts import concerns
 from recipes.console.monitor import Reading
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from recipes.client.cluster import Member
 from recipes.client.maintenance import read_snapshot
-from recipes.console.concerns import concerns
+from recipes.console.cluster_alerts import concerns
 from recipes.console.connection import Connection
+from recipes.console.member_metrics import BackupState, Upkeep
 from recipes.console.monitor import Monitor, Reading
-from recipes.console.upkeep import BackupState, Upkeep
 from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually

@@ -11,14 +11,14 @@ import pytest
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes import Client, Lock, Put, Queue
-from recipes.groupsubscriber.progress import ShardProgress
-from recipes.inventory import backlog, lag, locks, scanning
+from recipes.inventory import backlog, consumer_lag, locks, scanning
 from recipes.inventory.backlog import Pile, queue_backlog, read_pile
-from recipes.inventory.lag import Lag, Shard, read_lags
-from recipes.inventory.layout import RecipeKind
+from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import KeyScan, sample_roles
 from recipes.inventory.timeline import Timeline
-from recipes.subscriber import TopicKeys
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.subscriber import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_metrics import SECONDS, exporting
 
@@ -30,8 +30,8 @@ MANY = 300
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scanning, "FIRST_PAGE_KEYS", PAGE)
     monkeypatch.setattr(scanning, "PAGE_KEYS", 2 * PAGE)
-    monkeypatch.setattr(lag, "PAGE_KEYS", 2 * PAGE)
-    monkeypatch.setattr("recipes.inventory.survey.RECOUNT_FACTOR", 0)
+    monkeypatch.setattr(consumer_lag, "PAGE_KEYS", 2 * PAGE)
+    monkeypatch.setattr("recipes.inventory.live_catalog.RECOUNT_FACTOR", 0)
     monkeypatch.setattr(backlog, "PILE_KEYS_MIN", PAGE)
 
 

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvserver.processes import child_options, terminate
+from kvserver.system.processes import child_options, terminate
 from recipes.ctl.cli import main
 from recipes.sync import Client, Queue, Registry
 from recipes.testing import EmbeddedNode

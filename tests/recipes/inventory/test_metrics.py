@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic, Work
-from recipes.console.applications import application_concerns
-from recipes.inventory.layout import RecipeKind
+from recipes.console.recipe_alerts import application_concerns
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.live_catalog import Survey
 from recipes.inventory.metrics import RecipeCollector
-from recipes.inventory.survey import Survey
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually

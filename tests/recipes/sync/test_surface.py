@@ -13,8 +13,8 @@ import pytest
 import recipes
 import recipes.sync
 from recipes.sync.bridge import BlockingProxy, Event
-from recipes.sync.generator.__main__ import TARGET, formatted, write_all, written
-from recipes.sync.generator.sources import HIDDEN
+from tests.codegen.__main__ import TARGET, formatted, write_all, written
+from tests.codegen.sources import HIDDEN
 
 BLOCKING_NAMES = {
     "__aenter__": "__enter__",
@@ -84,7 +84,7 @@ def test_the_faces_are_up_to_date(tmp_path: Path) -> None:
     fresh = formatted(write_all(), tmp_path)
     stale = [name for name, text in fresh.items() if TARGET.joinpath(name).read_text() != text]
     assert written() == fresh.keys() - {"__init__.py"}
-    assert not stale, f"signatures changed: run {Path(sys.executable).name} -m recipes.sync.generator"
+    assert not stale, f"signatures changed: run {Path(sys.executable).name} -m tests.codegen"
 
 
 def test_events_are_of_the_bridge() -> None:

@@ -8,7 +8,7 @@ from typing import BinaryIO, NamedTuple
 from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exits import EXIT_BAD_FEATURE, CommandError
+from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, CommandError
 from recipes.ctl.core.gotext import raw
 
 

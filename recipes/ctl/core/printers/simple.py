@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from kvserver.proto import auth_pb2, kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 from recipes.ctl.core.gotext import format_duration
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
 from recipes.ctl.core.printers.rows import file_status_row, hash_rows, member_rows, status_rows, truth

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvserver.proto import rpc_pb2
-from kvserver.textfile import readable
+from kvserver.system.textfile import readable
 from recipes.ctl.core.printers import rows
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
 

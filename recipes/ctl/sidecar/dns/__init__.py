@@ -9,11 +9,11 @@ import asyncio
 import re
 from contextlib import AsyncExitStack
 
-from kvserver.supervisor import tell_ready
+from kvserver.system.sd_notify import tell_ready
 from recipes.client.client import Client
 from recipes.console.options import parse_listen
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.dns.listener import listening
 from recipes.ctl.sidecar.resolver import HostResolver

@@ -31,7 +31,7 @@ from dns.rdtypes.IN.A import A
 from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 
-from recipes.client.keys import to_bytes
+from recipes.client.key_ranges import to_bytes
 from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
 from recipes.ctl.sidecar.resolver import IpAddress, parse_ip
 

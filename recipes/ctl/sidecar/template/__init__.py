@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected
-from recipes.ctl.core.exits import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.serving import require, until_stopped
 from recipes.ctl.sidecar.template.targets import targets_of
@@ -18,7 +18,7 @@ from recipes.ctl.sidecar.template.targets import targets_of
 def run(invocation: Invocation) -> None:
     """Write the files, once or until a signal comes."""
     require("jinja2", "Jinja2", "template")
-    from recipes.ctl.sidecar.template.keeper import FileKeeper
+    from recipes.ctl.sidecar.template.updater import FileKeeper
 
     flags = invocation.flags
     targets = targets_of(invocation.words, flags)

@@ -23,8 +23,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from kvserver.inputs import read_file
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
+from kvserver.system.bounded_input import read_file
 from recipes.ctl.sidecar.template.targets import TargetFile
 
 logger = logging.getLogger(__name__)

@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 import jinja2
 import yaml
 
-from kvserver.inputs import read_file
-from kvserver.textfile import decode_text
-from recipes.client.keys import to_bytes, to_text
+from kvserver.system.bounded_input import read_file
+from kvserver.system.textfile import decode_text
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.config.syntax import Ambiguous, Loader
 from recipes.ctl.sidecar.backends import Backend, ResolvedBackend, read_backend, scale_weights, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile

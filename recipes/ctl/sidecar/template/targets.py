@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvserver.inputs import read_file
-from kvserver.textfile import decode_text, typographic_hint
-from recipes.ctl.core.exits import bad_args
+from kvserver.system.bounded_input import read_file
+from kvserver.system.textfile import decode_text, typographic_hint
+from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.flags import FlagSet
 
 _SETTINGS = {"source": str, "destination": str, "check": str, "reload": str, "mode": str, "allow-empty": bool}

@@ -1,0 +1,132 @@
+"""Keeps the import paths of earlier releases working after a module has moved.
+
+Importing an old path gives a module that forwards to the new one, so both yield the same objects. ``recipes`` has its
+own table and uses the same finder.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+MOVED: dict[str, str] = {
+    "kvserver.api.signed_tokens": "kvserver.api.jwt_tokens",
+    "kvserver.api.times": "kvserver.api.revision_times",
+    "kvserver.api.timing": "kvserver.api.call_metrics",
+    "kvserver.backups": "kvserver.node.scheduled_backups",
+    "kvserver.certificates": "kvserver.commands.cert",
+    "kvserver.cluster.addresses": "kvserver.cluster.bootstrap.addresses",
+    "kvserver.cluster.arrival": "kvserver.cluster.bootstrap.bootstrapper",
+    "kvserver.cluster.attendant": "kvserver.cluster.manager",
+    "kvserver.cluster.authorities": "kvserver.cluster.ca",
+    "kvserver.cluster.channel": "kvserver.cluster.bootstrap.join_channel",
+    "kvserver.cluster.contacts": "kvserver.cluster.autopilot.failure_detector",
+    "kvserver.cluster.formation": "kvserver.cluster.bootstrap.formation",
+    "kvserver.cluster.healing": "kvserver.cluster.autopilot.healer",
+    "kvserver.cluster.home": "kvserver.cluster.bootstrap.cluster_dir",
+    "kvserver.cluster.ledger": "kvserver.cluster.pki.trust_ledger",
+    "kvserver.cluster.policy": "kvserver.cluster.autopilot.policy",
+    "kvserver.cluster.registrar": "kvserver.cluster.join_server",
+    "kvserver.cluster.restoring": "kvserver.cluster.bootstrap.initial_state",
+    "kvserver.cluster.signer": "kvserver.cluster.pki.signer",
+    "kvserver.cluster.tokens": "kvserver.cluster.bootstrap.join_tokens",
+    "kvserver.cluster.upkeep": "kvserver.cluster.pki.cert_renewer",
+    "kvserver.config.joining": "kvserver.config.join_flags",
+    "kvserver.config.misread": "kvserver.config.misconfiguration",
+    "kvserver.console": "kvserver.commands.console",
+    "kvserver.duties": "kvserver.system.background_tasks",
+    "kvserver.flags": "kvserver.config.flag_parsing",
+    "kvserver.interop": "kvserver.bbolt",
+    "kvserver.interop.buckets": "kvserver.bbolt.buckets",
+    "kvserver.interop.contents": "kvserver.bbolt.contents",
+    "kvserver.interop.etcd_log": "kvserver.bbolt.etcd_log",
+    "kvserver.interop.history": "kvserver.bbolt.history",
+    "kvserver.interop.pages": "kvserver.bbolt.pages",
+    "kvserver.interop.reader": "kvserver.bbolt.reader",
+    "kvserver.interop.writer": "kvserver.bbolt.writer",
+    "kvserver.node.core.database": "kvserver.node.core.backup_stream",
+    "kvserver.node.core.formats": "kvserver.node.core.log_records",
+    "kvserver.node.core.sightings": "kvserver.node.core.revision_time_index",
+    "kvserver.node.shell.delays": "kvserver.node.shell.stalls",
+    "kvserver.node.start.founding": "kvserver.node.start.bootstrap",
+    "kvserver.node.start.pairing": "kvserver.node.start.wal_pairing",
+    "kvserver.node.users": "kvserver.node.authorization",
+    "kvserver.peer.survey": "kvserver.peer.member_list",
+    "kvserver.processes": "kvserver.system.processes",
+    "kvserver.runtime": "kvserver.system.runtime",
+    "kvserver.security.failures": "kvserver.security.handshake_errors",
+    "kvserver.security.names": "kvserver.security.hostnames",
+    "kvserver.security.tls_machine": "kvserver.security.tls_connection",
+    "kvserver.security.turns": "kvserver.security.handshake_throttle",
+    "kvserver.supervisor": "kvserver.system.sd_notify",
+    "kvserver.systemd": "kvserver.commands.systemd_unit",
+    "kvserver.textfile": "kvserver.system.textfile",
+    "kvserver.web.direct": "kvserver.web.http1_fast_path",
+    "kvserver.web.pages": "kvserver.web.status_pages",
+    "kvserver.web.site": "kvserver.web.routing",
+    "kvserver.web.slices": "kvserver.web.json_streaming",
+    "kvserver.windows": "kvserver.system.windows",
+    "kvserver.wire.answer_blocks": "kvserver.wire.response_encoding",
+    "kvserver.wire.answering": "kvserver.wire.responses",
+    "kvserver.wire.awake": "kvserver.wire.busy_poll",
+    "kvserver.wire.client_machine": "kvserver.wire.client_connection",
+    "kvserver.wire.faults": "kvserver.wire.errors",
+    "kvserver.wire.machine": "kvserver.wire.http2_connection",
+    "kvserver.wire.request_heads": "kvserver.wire.request_headers",
+    "kvserver.wire.server_machine": "kvserver.wire.server_connection",
+}
+"""Released import path to current module."""
+
+
+class ForwardingModule(ModuleType):
+    """A module under its old path. Writes are forwarded too, so ``mock.patch`` works with either path."""
+
+    __target__: ModuleType
+
+    def __getattr__(self, name: str) -> object:
+        if name == "__all__" and not hasattr(self.__target__, name):
+            return [name for name in vars(self.__target__) if not name.startswith("_")]
+        return getattr(self.__target__, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("__") or isinstance(value, ForwardingModule):  # set by the import system
+            super().__setattr__(name, value)
+        else:
+            setattr(self.__target__, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self.__target__, name)
+
+    def __dir__(self) -> list[str]:
+        return dir(self.__target__)
+
+
+class MovedModuleFinder:
+    """An import hook that finds and loads the old paths of a table.
+
+    Args:
+        moved: Old path to current module.
+    """
+
+    def __init__(self, moved: Mapping[str, str]) -> None:
+        self._moved = moved
+
+    def install(self) -> None:
+        """Add the hook behind the standard ones, so it is consulted only for modules that have no file."""
+        sys.meta_path.append(self)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return a spec for an old path. Each counts as a package, since some had submodules."""
+        return ModuleSpec(name, self, is_package=True) if name in self._moved else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Import the current module and return its forwarder."""
+        module = ForwardingModule(spec.name)
+        module.__target__ = import_module(self._moved[spec.name])
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Do nothing: a forwarder has no code of its own."""

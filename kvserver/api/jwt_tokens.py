@@ -1,0 +1,175 @@
+"""Tokens that say themselves who their user is: JSON Web Tokens (RFC 7519), as ``--auth-token=jwt,...`` has them.
+
+A token names the user and the auth revision at which it was made, and ends with that revision: after any change of a
+user or a role its owner logs in again, as with etcd. In return no member has to know it.
+
+Only tokens of the configured algorithm count, verified by a key of that algorithm's kind, and only those that expire.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from kvserver.auth.store import Identity
+from kvserver.config.flag_parsing import parse_duration
+from kvserver.errors import Code, KvError, StartupError
+from kvserver.system.bounded_input import read_file
+
+METHODS = {
+    **{f"{family}{bits}": kind for family, kind in (("RS", "rsa"), ("PS", "rsa")) for bits in (256, 384, 512)},
+    **{f"HS{bits}": "hmac" for bits in (256, 384, 512)},
+    "ES256": "secp256r1",
+    "ES384": "secp384r1",
+    "ES512": "secp521r1",
+    "EdDSA": "ed25519",
+}
+"""The signing methods, and the kind of key that each needs."""
+
+TTL_SECONDS = 300.0
+"""How long a token lives unless ``ttl`` says otherwise, as with etcd."""
+
+
+class VerifyOnlyError(KvError):
+    """This member has only a public key: tokens come from elsewhere."""
+
+    code = Code.UNKNOWN
+    message = "auth: token signing attempted with verify-only key"
+
+
+class SignedTokens:
+    """Reads and makes tokens.
+
+    Args:
+        method: the signing method.
+        signing_key: the key to sign with; None for a member that only verifies.
+        verifying_key: the key to verify with.
+        ttl_seconds: how long a token lives.
+    """
+
+    def __init__(self, method: str, signing_key: Any, verifying_key: Any, ttl_seconds: float) -> None:
+        self._method = method
+        self._signing_key = signing_key
+        self._verifying_key = verifying_key
+        self._ttl_seconds = ttl_seconds
+
+    @classmethod
+    def configured(cls, text: str) -> SignedTokens | None:
+        """Return what ``--auth-token`` asks for; None for simple tokens.
+
+        Raises:
+            StartupError: an option or a key file cannot be used; says which and why.
+        """
+        kind, *words = text.split(",")
+        if kind != "jwt":
+            return None
+        options = dict(word.partition("=")[::2] for word in words)
+        unknown = options.keys() - {"sign-method", "pub-key", "priv-key", "ttl"}
+        if unknown or len(options) != len(words):
+            wrong = ", ".join(sorted(unknown)) or "an option is given twice"
+            raise _refusal(f"{wrong}; it takes sign-method=, pub-key=, priv-key= and ttl=, each once")
+        method = options.get("sign-method", "")
+        if method not in METHODS:
+            raise _refusal(f"sign-method={method} is none of {', '.join(METHODS)}")
+        try:
+            ttl_seconds = parse_duration(options["ttl"]) if options.get("ttl") else TTL_SECONDS
+        except ValueError as error:
+            raise _refusal(f"ttl={options['ttl']}: {error}") from None
+        if ttl_seconds < 1:
+            raise _refusal(f"ttl={options['ttl']}: a token has to live for a second at least")
+        private, public = _read(options, "priv-key"), _read(options, "pub-key")
+        signing, verifying = _keys(METHODS[method], private, public)
+        return cls(method, signing, verifying, ttl_seconds)
+
+    def read(self, token: bytes) -> tuple[Identity, float] | None:
+        """Return the user with the auth revision at which a token was made, and for how many seconds it counts."""
+        import jwt  # here: a member with simple tokens never needs it
+
+        try:
+            claims = jwt.decode(
+                token, self._verifying_key, algorithms=[self._method], options={"require": ["exp"], "verify_aud": False}
+            )
+        except jwt.PyJWTError:
+            return None
+        user, revision = claims.get("username"), claims.get("revision")
+        if not isinstance(user, str) or not isinstance(revision, (int, float)) or revision < 1:
+            return None
+        return Identity(user, int(revision)), float(claims["exp"]) - time.time()
+
+    def sign(self, user: str, revision: int) -> str:
+        """Make a token.
+
+        Raises:
+            VerifyOnlyError: there is no key to sign with.
+        """
+        import jwt
+
+        if self._signing_key is None:
+            raise VerifyOnlyError
+        claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_seconds)}
+        token: str = jwt.encode(claims, self._signing_key, algorithm=self._method)
+        return token
+
+
+def _refusal(reason: str) -> StartupError:
+    return StartupError(f"--auth-token=jwt: {reason}")
+
+
+def _read(options: Mapping[str, str], name: str) -> bytes:
+    path = options.get(name)
+    if not path:
+        return b""
+    try:
+        return read_file(path)
+    except OSError as error:
+        raise _refusal(f"{name}={path}: {error.strerror}") from error
+
+
+def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
+    """Return the keys to sign and to verify with.
+
+    Raises:
+        StartupError: there is none, or one is of another kind, or they do not belong together.
+    """
+    if kind == "hmac":
+        if not private:
+            raise _refusal("this sign-method needs priv-key=, a file with the secret")
+        if b"-----BEGIN" in private:
+            raise _refusal("priv-key: this sign-method takes a secret, and the file holds a key or a certificate")
+        return private, private
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.x509 import load_pem_x509_certificate
+
+    signing: Any = None
+    verifying: Any = None
+    try:
+        if private:
+            signing = serialization.load_pem_private_key(private, None)
+            verifying = signing.public_key()
+        if public:
+            given: Any = (
+                load_pem_x509_certificate(public).public_key()
+                if b"CERTIFICATE" in public
+                else serialization.load_pem_public_key(public)
+            )
+            if verifying is not None and given != verifying:
+                raise _refusal("priv-key and pub-key do not belong together")
+            verifying = given
+    except (TypeError, ValueError) as error:
+        raise _refusal(f"a key cannot be read: {error}") from error
+    if verifying is None:
+        raise _refusal("give priv-key= to make tokens, or pub-key= to accept those that are made elsewhere")
+    if _kind_of(verifying) != kind:
+        raise _refusal(f"this sign-method needs a key of the kind {kind}, not {_kind_of(verifying)}")
+    return signing, verifying
+
+
+def _kind_of(key: Any) -> str:
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+    if isinstance(key, rsa.RSAPublicKey):
+        return "rsa"
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return key.curve.name
+    return "ed25519" if isinstance(key, ed25519.Ed25519PublicKey) else type(key).__name__

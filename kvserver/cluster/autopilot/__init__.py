@@ -1,0 +1,1 @@
+"""Self-healing: the leader admits, promotes and replaces members."""

@@ -1,0 +1,54 @@
+"""Finds clones of a member that is alone in its cluster. Where there are others, they do that: ``peer.incumbent``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+from kvserver import limits
+from kvserver.cluster.bootstrap import addresses
+from kvserver.cluster.bootstrap.bootstrapper import ask_standings
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.config import Config
+from kvserver.errors import ConfigError
+from kvserver.node.core.engine import Engine
+
+log = logging.getLogger(__name__)
+
+
+async def watch_for_clones(
+    given: Config, own_urls: Sequence[str], engine: Engine, process_id: str, fence: Callable[[str], None]
+) -> None:
+    """Poll the addresses of ``--join`` for another process with this member's id, until cancelled.
+
+    Args:
+        given: the configuration as it was given.
+        own_urls: the peer URLs that this member advertises.
+        engine: the member.
+        process_id: what this process responds with.
+        fence: called if the other process has one of ``own_urls``, which makes this one the clone.
+    """
+    reported: list[str] = []
+    while True:
+        twins = await _find_twins(given, own_urls, engine.member_id, process_id) if engine.is_alone else []
+        problem = f"two members run with the ID {engine.member_id:x}: the data directory was cloned"
+        if original := next((url for url in twins if url in own_urls), None):
+            fence(f"{problem}, and the one at {original} remains the member")
+            return
+        if twins and twins != reported:
+            log.error("%s; stop this one or that at %s, and empty its --data-dir", problem, ", ".join(twins))
+        reported = twins
+        await asyncio.sleep(limits.JOIN_CLONE_CHECK_SECONDS)
+
+
+async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, process_id: str) -> list[str]:
+    try:
+        token = JoinToken.read(given.token_file)
+    except ConfigError as error:
+        log.debug("cannot look for clones: %s", error)  # ``upkeep`` warns of it
+        return []
+    answers, _ = await ask_standings(sorted({*own_urls, *await addresses.join_urls(given)}), token)
+    # A machine without a standing has not yet replaced the id that came with its image.
+    same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
+    return [url for url, answer in same.items() if answer.get("process") != process_id]

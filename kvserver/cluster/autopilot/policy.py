@@ -1,0 +1,443 @@
+"""What the leader of a self-healing cluster changes: whom it admits, replaces, promotes and forgets. A pure machine.
+
+- Every newcomer is a *spare*: a learner. It is *ready* once it has kept up for a while.
+- A silent voter is removed only for a ready spare, which is promoted next. The other order would make four voters that
+  need three.
+- A spare with the name or a peer URL of a silent voter is its *namesake*: the same machine with a new disk.
+- An even number of voters gets one more, which leaves the quorum as it is. An odd number grows only with two ready
+  spares, and shrinks only on an operator's order.
+- A member that has just stopped still looks well. So a change that relies on the others follows a *roll call*: an empty
+  entry, which all who look well have to acknowledge.
+- One change at a time. Each follows from the replicated state, so that the next leader finishes what this one began.
+
+The replicated settings that count here:
+
+=============  ==========================================================================================
+``size``       how many voters there should be; at first its founders, or else as many as there are
+``shrinking``  set by a resize, until there are no more voters than that
+``replaced``   the voters that spares have replaced lately; each member times them by its own clock
+=============  ==========================================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+
+from kvserver import errors, limits
+from kvserver.cluster.autopilot.failure_detector import Contacts
+from kvserver.cluster.bootstrap.formation import Applicant
+from kvserver.errors import Code, KvError
+from kvserver.node.core.membership import Member, Membership, addition, move, promotion, removal
+from kvserver.raft import ConfChange, RawNode
+
+SIZE, SHRINKING, REPLACED = "size", "shrinking", "replaced"
+
+
+@dataclass(frozen=True, slots=True)
+class HealingTimes:
+    """How long the leader waits; ``limits`` explains the defaults. With ``replace_after_seconds`` 0 it is for ever."""
+
+    replace_after_seconds: float
+    lapse_seconds: float = limits.HEALING_LAPSE_SECONDS
+    namesake_seconds: float = limits.HEALING_NAMESAKE_SECONDS
+    well_seconds: float = limits.HEALING_WELL_SECONDS
+    forget_seconds: float = limits.HEALING_FORGET_SECONDS
+    window_seconds: float = limits.HEALING_WINDOW_SECONDS
+
+
+class DecisionKind(StrEnum):
+    """What a decision does, as metrics name it."""
+
+    ADMIT = "admit"
+    MOVE = "move"
+    REPLACE = "replace"
+    PROMOTE = "promote"
+    SHRINK = "shrink"
+    FORGET = "forget"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberDecision:
+    """A change of members to propose now or never, and the words for the log."""
+
+    kind: DecisionKind
+    change: ConfChange
+    words: str
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsDecision:
+    """A change of the replicated settings, if they are still as expected; None stands for no value."""
+
+    values: Mapping[str, str | None]
+    expected: Mapping[str, str | None]
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverDecision:
+    """The voter that is to lead from now on, and the words for the log."""
+
+    target: int
+    words: str
+
+
+Decision = MemberDecision | SettingsDecision | HandoverDecision
+
+
+def resizing(size: int) -> SettingsDecision:
+    """Return the change that an operator's resize is.
+
+    Raises:
+        KvError: no cluster should have that many voters.
+    """
+    if size % 2 == 0 or not 0 < size <= limits.HEALING_VOTERS_MAX:
+        raise KvError(
+            f"kvserver: the number of voters must be odd and at most {limits.HEALING_VOTERS_MAX}, not {size}",
+            Code.INVALID_ARGUMENT,
+        )
+    return SettingsDecision({SIZE: str(size), SHRINKING: "yes"}, {})
+
+
+def wanted_size(membership: Membership) -> int:
+    """Return how many voters there should be."""
+    return int(membership.settings.get(SIZE, 0)) or _count_voters(membership)
+
+
+def _count_voters(membership: Membership) -> int:
+    return sum(not member.is_learner for member in membership.members())
+
+
+def _is_same_machine(one: Member | Applicant, other: Member | Applicant) -> bool:
+    """Return whether name or address match. Either may differ after a disk loss: names default to the address."""
+    return bool(one.name and one.name == other.name) or not set(one.peer_urls).isdisjoint(other.peer_urls)
+
+
+def _succeeds_any(spare: Member, voters: Iterable[Member]) -> bool:
+    return any(_is_same_machine(spare, voter) for voter in voters)
+
+
+class HealingPolicy:
+    """The decisions of one member, which makes them while it leads. Each question follows an :meth:`observe`.
+
+    Attributes:
+        contacts: what it knows of the others, while it leads.
+    """
+
+    def __init__(self, raft: RawNode, times: HealingTimes) -> None:
+        self._raft = raft
+        self._times = times
+        self.contacts = Contacts(times.lapse_seconds)
+        self._membership = Membership()
+        self._voters: list[Member] = []
+        self._spares: list[Member] = []
+        self._clock: float | None = None
+        self._now = 0.0
+        self._term = 0
+        self._awaited_index = 0
+        self._successor = 0
+        self._next_handover = 0.0
+        self._could_not_grow_at = 0.0
+        self._has_called_roll = False
+        self._replaced_at: dict[int, float] = {}
+        self._asking_since: dict[int, float] = {}
+        self._moves: dict[int, tuple[Applicant, float]] = {}
+        """Each member's latest request to move, and its time."""
+
+    def observe(self, membership: Membership, now: float) -> None:
+        """Take a look at the cluster; on every member, several times within ``lapse_seconds``."""
+        if self._clock is not None:  # while this process stood still it could hear nobody
+            self._now += min(now - self._clock, self._times.lapse_seconds / 2)
+        self._clock = now
+        self._membership = membership
+        self._replaced_at = {
+            one: self._replaced_at.get(one, self._now) for one in self._noted() if membership.is_removed(one)
+        }
+        if not self._can_grow():
+            self._could_not_grow_at = self._now
+        raft = self._raft
+        if not raft.is_leader:
+            return
+        if raft.term != self._term:
+            self._term, self._awaited_index = raft.term, raft.last_index()
+            self.contacts = Contacts(self._times.lapse_seconds)
+            self._asking_since, self._moves = {}, {}
+        status = raft.status()
+        self.contacts.observe(status, self._now)
+        members = [member for member in membership.members() if member.member_id in status.progress]
+        self._voters = [member for member in members if not member.is_learner]
+        self._spares = [member for member in members if member.is_learner]
+
+    def proposed(self) -> None:
+        """Note that a decision is in the log: the next one waits until it is applied."""
+        self._awaited_index = self._raft.last_index()
+
+    @property
+    def _may_decide(self) -> bool:
+        raft = self._raft
+        return raft.is_leader and raft.applied_index >= self._awaited_index and bool(self._membership.settings)
+
+    # -- admitting ------------------------------------------------------------------------------------------------
+
+    def admit(self, applicant: Applicant) -> MemberDecision | None:
+        """Return the next change that a machine needs to be a member; None if it is one.
+
+        Raises:
+            MemberNotFoundError: its id was removed.
+            KvError: ALREADY_EXISTS if a member that runs has its name or URL; with any other code it may ask again.
+        """
+        if self._membership.is_removed(applicant.id):
+            raise errors.MemberNotFoundError
+        known = self._membership.get(applicant.id)
+        if known is not None and set(known.peer_urls) == set(applicant.peer_urls):
+            return None
+        if not self._may_decide:
+            raise KvError("kvserver: the leader has another change to finish first", Code.UNAVAILABLE)
+        rivals = [one for one in self._voters + self._spares if one is not known and _is_same_machine(one, applicant)]
+        if known is not None:
+            self._moves[applicant.id] = applicant, self._now
+            rivals = [rival for rival in rivals if not self._makes_way(rival, applicant)]
+        for rival in rivals:
+            self._check_is_gone(rival, applicant)
+        if spare := next((rival for rival in rivals if rival.is_learner), None):
+            words = f"removed the spare {_named(spare)}: {applicant} has come in its place"
+            return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
+        if known is not None:
+            words = f"{_named(known)} has moved to {','.join(applicant.peer_urls)}"
+            return MemberDecision(DecisionKind.MOVE, move(applicant.id, applicant.name, applicant.peer_urls), words)
+        if not rivals and len(self._spares) >= limits.HEALING_SPARES_MAX:
+            raise KvError(f"kvserver: the cluster has {len(self._spares)} spares already", Code.RESOURCE_EXHAUSTED)
+        member = Member(applicant.id, applicant.peer_urls, applicant.name, is_learner=True)
+        words = f"admitted {_named(member)} at {','.join(member.peer_urls)} as a spare"
+        return MemberDecision(DecisionKind.ADMIT, addition(member), words)
+
+    def _makes_way(self, rival: Member, applicant: Applicant) -> bool:
+        """Return whether a member has just asked to move elsewhere. In a swap, each would wait for the other."""
+        if rival.member_id not in self._moves:
+            return False
+        moved, asked_at = self._moves[rival.member_id]
+        return self._now - asked_at < self._times.namesake_seconds and not _is_same_machine(moved, applicant)
+
+    def _check_is_gone(self, rival: Member, applicant: Applicant) -> None:
+        """Refuse a machine while the member with its name or URL may be alive."""
+        times = self._times
+        silent_seconds = self.contacts.silent_seconds(rival.member_id)
+        if silent_seconds >= times.namesake_seconds:
+            return
+        oldest = self._now - 2 * times.namesake_seconds
+        self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
+        asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
+        # Only what was heard well after the machine first asked cannot be the last words of its own former self.
+        if self.contacts.well_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
+            raise KvError(
+                f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "
+                f"{','.join(rival.peer_urls)}; give each machine its own --name and peer URL",
+                Code.ALREADY_EXISTS,
+            )
+        raise KvError(
+            f"kvserver: this machine is admitted when {_named(rival)}, which has its name or address, has been silent "
+            f"for {times.namesake_seconds:g} s",
+            Code.UNAVAILABLE,
+        )
+
+    # -- healing --------------------------------------------------------------------------------------------------
+
+    def decide(self) -> Decision | None:
+        """Return what to propose now, if anything."""
+        if not self._may_decide:
+            return None
+        decision = self._due()
+        if not self._relies_on_others(decision):
+            self._has_called_roll = False
+            return decision
+        if not self._has_called_roll:
+            self._has_called_roll = True
+            return SettingsDecision({}, {})
+        if not all(self.contacts.has_entry(one.member_id, self._awaited_index) for one in self._well_members()):
+            return None
+        self._has_called_roll = False
+        return decision
+
+    def _relies_on_others(self, decision: Decision | None) -> bool:
+        """Return whether a change could cost the majority. The promotion that fills a gap cannot, and is urgent."""
+        if not isinstance(decision, MemberDecision) or decision.kind is DecisionKind.FORGET:
+            return False
+        return decision.kind is not DecisionKind.PROMOTE or len(self._voters) % 2 == 1
+
+    def _due(self) -> Decision | None:
+        if SIZE not in self._membership.settings:
+            return SettingsDecision({SIZE: str(len(self._voters))}, {SIZE: None})
+        if SHRINKING in self._membership.settings:
+            return self._shrink()
+        return self._promote() or self._replace() or self._forget()
+
+    def _shrink(self) -> Decision | None:
+        size = wanted_size(self._membership)
+        if len(self._voters) <= size:
+            return SettingsDecision({SHRINKING: None}, {SIZE: str(size)})
+        is_present = self.contacts.is_present
+        # The last by name leave, m10 after m9: those are the pods that a StatefulSet ends.
+        ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
+        if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
+            return self._hand_over(ordered[:size])  # first, since the heir begins its waits anew
+        leaving = ordered[-1]
+        if not self._can_do_without(leaving):
+            return None
+        words = f"removed {_named(leaving)}: the cluster was resized to {size}"
+        return MemberDecision(DecisionKind.SHRINK, removal(leaving.member_id), words)
+
+    def _hand_over(self, staying: list[Member]) -> HandoverDecision | None:
+        heir = next(filter(self._is_well, staying), None)
+        if heir is None or self._now < self._next_handover:
+            return None
+        self._next_handover = self._now + self._times.well_seconds  # writes wait during each attempt
+        return HandoverDecision(heir.member_id, f"handed leadership to {_named(heir)}, which stays a voter")
+
+    def _promote(self) -> MemberDecision | None:
+        ready, count = self._ready(), len(self._voters)
+        grows = count < wanted_size(self._membership) and len(ready) >= 2
+        if not ready or not (count % 2 == 0 or (grows and self._count_well(self._voters) == count)):
+            return None
+        spare = min(ready, key=lambda one: (one.member_id != self._successor, _succeeds_any(one, self._voters)))
+        words = f"promoted {_named(spare)}: there are {count + 1} voters now"
+        return MemberDecision(DecisionKind.PROMOTE, promotion(spare.member_id), words)
+
+    def _replace(self) -> MemberDecision | SettingsDecision | None:
+        ready = self._ready()
+        if not ready:
+            return None
+        for voter in sorted(self._silent(self._voters), key=lambda one: self._namesake(one) is None):
+            silent_seconds = self.contacts.silent_seconds(voter.member_id)
+            namesake = self._namesake(voter)
+            if not self._can_do_without(voter):
+                continue
+            if namesake and self._is_well(namesake) and silent_seconds >= self._times.namesake_seconds:
+                spare = namesake if namesake.is_learner else ready[0]
+            elif self._is_overdue(voter) and self._may_replace_more():
+                if voter.member_id not in self._noted():
+                    return self._note([*self._recent(), voter.member_id])
+                spare = ready[0]
+            else:
+                continue
+            self._successor = spare.member_id
+            words = f"removed {_named(voter)}, silent for {silent_seconds:.0f} s: {_named(spare)} takes its place"
+            return MemberDecision(DecisionKind.REPLACE, removal(voter.member_id), words)
+        return None
+
+    def _forget(self) -> MemberDecision | SettingsDecision | None:
+        for spare in self._spares:
+            silent_seconds = self.contacts.silent_seconds(spare.member_id)
+            # One without a name was added by hand, and is still to start.
+            if spare.name and self._is_overdue(spare) and silent_seconds >= self._times.forget_seconds:
+                words = f"removed the spare {_named(spare)}, silent for {silent_seconds:.0f} s"
+                return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
+        recent = self._recent()
+        return self._note(recent) if recent != self._noted() else None
+
+    def waiting(self) -> list[str]:
+        """Return what the cluster waits for, as its leader sees it: sentences that stay the same while it does."""
+        reasons = [f"{_named(voter)} is silent: {self._prospect(voter)}" for voter in self._silent(self._voters)]
+        for voter in self._voters:
+            twin = self._namesake(voter)
+            if self._is_well(voter) and twin and twin.is_learner and twin.name == voter.name:
+                places = " and ".join(",".join(one.peer_urls) for one in (voter, twin))
+                reasons.append(f"two machines run as {voter.name}, at {places}: stop one, or give it another --name")
+        count, size = len(self._voters), wanted_size(self._membership)
+        if SHRINKING in self._membership.settings and count > size:
+            reasons.append(f"{count} voters become {size}, as soon as enough of those that stay have kept up")
+        elif count > size and count % 2 == 0:
+            reasons.append(
+                f"{count} machines vote, an even number: run 'kvctl cluster resize {size}', or start a spare"
+            )
+        elif count < size:
+            lacking = size - count - len(self._spares) + len(self._silent(self._spares))
+            need = f"start {lacking} more with --join" if lacking > 0 else "spares are promoted when all have kept up"
+            reasons.append(f"{count} of {size} machines vote: {need}")
+        elif count == 1 and (spares := sum(self.contacts.is_present(one.member_id) for one in self._spares)) >= 2:
+            reasons.append(
+                f"{spares + 1} machines run and only one votes, so its failure stops the cluster: run 'kvctl cluster "
+                "resize 3', or stop the spares"
+            )
+        return reasons
+
+    def _prospect(self, voter: Member) -> str:
+        """Return what will become of a silent voter."""
+        times = self._times
+        namesake = self._namesake(voter)
+        if namesake and namesake.is_learner:
+            return f"the new {namesake.name} takes its place when it has kept up for {times.well_seconds:g} s"
+        if not times.replace_after_seconds:
+            return "start it again, if need be on an empty disk; with --replace-after=0 no spare takes its place"
+        if self._silent(self._spares) == self._spares:
+            return "start it again, or another machine with --join; there is no spare"
+        if not self._may_replace_more():
+            return "start it again, if need be on an empty disk; spares have replaced as many as they may in an hour"
+        return f"a spare that has kept up takes its place after {times.replace_after_seconds:g} s of silence"
+
+    # -- what is so -----------------------------------------------------------------------------------------------
+
+    def is_successor(self) -> bool:
+        """Return whether this member is a spare that a gap among the voters waits for: that of its former self, say.
+
+        A spare cannot see whether the others have kept up, so it expects the cluster to grow only for a while.
+        """
+        own = self._membership.get(self._raft.id)
+        if not (own and own.is_learner and self._membership.settings):
+            return False
+        voters = [member for member in self._membership.members() if not member.is_learner]
+        is_growing = self._can_grow() and self._now - self._could_not_grow_at < 3 * self._times.well_seconds
+        return _succeeds_any(own, voters) or len(voters) % 2 == 0 or is_growing
+
+    def _can_grow(self) -> bool:
+        """Return whether two more voters are wanted, and there are spares for them."""
+        membership = self._membership
+        return _count_voters(membership) + 2 <= min(wanted_size(membership), len(membership.members()))
+
+    def _is_well(self, member: Member) -> bool:
+        return self.contacts.well_seconds(member.member_id) >= self._times.well_seconds
+
+    def _count_well(self, members: Iterable[Member]) -> int:
+        return sum(map(self._is_well, members))
+
+    def _well_members(self) -> list[Member]:
+        return list(filter(self._is_well, self._voters + self._spares))
+
+    def _ready(self) -> list[Member]:
+        return [spare for spare in self._spares if self._is_well(spare)]
+
+    def _silent(self, members: Iterable[Member]) -> list[Member]:
+        return [member for member in members if self.contacts.is_silent(member.member_id)]
+
+    def _is_overdue(self, member: Member) -> bool:
+        return 0 < self._times.replace_after_seconds <= self.contacts.silent_seconds(member.member_id) and (
+            self.contacts.is_silent(member.member_id)
+        )
+
+    def _can_do_without(self, voter: Member) -> bool:
+        remaining = [other for other in self._voters if other is not voter]
+        return 2 * self._count_well(remaining) > len(remaining)
+
+    def _namesake(self, voter: Member) -> Member | None:
+        """Return the member that runs under the name of a silent voter, or the spare at its address."""
+        same = [one for one in self._spares if _is_same_machine(one, voter)]
+        # A voter at its address has moved there, and the silent one may be about to do likewise.
+        same += [one for one in self._voters if one is not voter and one.name and one.name == voter.name]
+        return next((member for member in same if not self.contacts.is_silent(member.member_id)), None)
+
+    def _noted(self) -> list[int]:
+        return [int(text, 16) for text in self._membership.settings.get(REPLACED, "").split()]
+
+    def _recent(self) -> list[int]:
+        return [one for one, at in self._replaced_at.items() if self._now - at < self._times.window_seconds]
+
+    def _may_replace_more(self) -> bool:
+        return len(self._recent()) < (len(self._voters) - 1) // 2
+
+    def _note(self, replaced: Iterable[int]) -> SettingsDecision:
+        text = " ".join(f"{one:x}" for one in replaced)
+        return SettingsDecision({REPLACED: text or None}, {REPLACED: self._membership.settings.get(REPLACED)})
+
+
+def _named(member: Member) -> str:
+    return f"{member.name or 'member'} ({member.member_id:x})"

@@ -1,0 +1,1 @@
+"""Bootstrapping a cluster or joining one: the formation protocol, join tokens and local cluster state."""

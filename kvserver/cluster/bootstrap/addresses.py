@@ -1,0 +1,139 @@
+"""From the one command line of all machines to the name, URLs and certificates of one member."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterable
+from dataclasses import replace
+
+from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.ca import MEMBERS_CA
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
+from kvserver.config.join_flags import PEER_PORT, join_url
+from kvserver.config.options import DEFAULT_NAME, DEFAULT_PEER_URL
+from kvserver.errors import ConfigError
+from kvserver.security.cert_directory import LOCAL_HOSTS
+
+_WILDCARDS = ("0.0.0.0", "::")
+
+
+def with_host(url: str, host: str) -> str:
+    """Return a URL with another host."""
+    return f"{url.partition('://')[0]}://{f'[{host}]' if ':' in host else host}:{address_of(url).port}"
+
+
+def reachable(listen_url: str, host: str) -> str:
+    """Return a URL at which a listener is reached: with this host, if it listens on all addresses."""
+    return with_host(listen_url, host) if address_of(listen_url).host in _WILDCARDS else listen_url
+
+
+def with_scheme(urls: Iterable[str], *, secure: bool) -> tuple[str, ...]:
+    """Return the URLs with ``https`` or ``http``."""
+    return tuple(f"{'https' if secure else 'http'}://{url.partition('://')[2]}" for url in urls)
+
+
+def are_plain(urls: Iterable[str]) -> bool:
+    """Return whether none of the URLs is encrypted."""
+    return not any(address_of(url).secure for url in urls)
+
+
+def is_local_only(peer_urls: Iterable[str], join: Iterable[str]) -> bool:
+    """Return whether a member is advertised on loopback alone, although ``--join`` lists other hosts."""
+
+    def are_local(urls: Iterable[str]) -> bool:
+        return all(address_of(url).host in LOCAL_HOSTS for url in urls)
+
+    return are_local(peer_urls) and not are_local(map(join_url, join))
+
+
+def given_peer_urls(config: Config) -> tuple[str, ...]:
+    """Return ``--initial-advertise-peer-urls``; none if it was left out."""
+    return () if config.initial_advertise_peer_urls == (DEFAULT_PEER_URL,) else config.initial_advertise_peer_urls
+
+
+def name_of(config: Config, peer_url: str) -> str:
+    """Return ``--name``, or else the machine's address: cloned machines often have one host name."""
+    if config.name != DEFAULT_NAME:
+        return config.name
+    address = address_of(peer_url)
+    return address.host if address.port == PEER_PORT else f"{address.host}-{address.port}"
+
+
+def hosts_of(config: Config, peer_urls: Iterable[str]) -> list[str]:
+    """Return the hosts that a member's certificate is for."""
+    urls = (*peer_urls, *config.advertise_client_urls, *config.listen_client_urls)
+    hosts = (*(address_of(url).host for url in urls), *config.tls_san)
+    return [host for host in dict.fromkeys(hosts) if host and host not in _WILDCARDS]
+
+
+async def join_urls(config: Config) -> list[str]:
+    """Return the URLs to ask. Where ``--join`` has fewer than ``--cluster-size``, a name means all its addresses."""
+    urls = [join_url(word) for word in config.join]
+    if len(urls) >= config.cluster_size:
+        return urls
+    found = set()
+    for url in urls:
+        try:
+            entries = await asyncio.get_running_loop().getaddrinfo(address_of(url).host, None, type=socket.SOCK_STREAM)
+        except OSError:
+            found.add(url)  # who asks there is told why
+        else:
+            found |= {with_host(url, str(entry[4][0])) for entry in entries}
+    return sorted(found)
+
+
+def member_config(config: Config, home: Home) -> Config:
+    """Return the configuration with which a machine that has a cluster runs.
+
+    Raises:
+        ConfigError: the machine has no certificates from its cluster, and the flags name none.
+    """
+    record = home.record
+    is_plain = are_plain(record.peer_urls)
+    if not (is_plain or config.has_own_peer_certificate or home.has_keys() or (home.path / "member.crt").exists()):
+        raise ConfigError(
+            "this machine has no certificates from its cluster yet: start it with its own ones, as before, until "
+            f"{home.path / 'member.crt'} is there. A cluster signs some after 'kvserver cert restore DIR'"
+        )
+    peer_urls = with_scheme(given_peer_urls(config) or record.peer_urls, secure=not is_plain)
+    host = address_of(peer_urls[0]).host
+    peers, clients = config.listen_peer_urls, config.listen_client_urls
+    if record.has_plain_clients and not (config.cert_file or config.auto_tls):
+        clients = _plain(clients, host)
+    advertised = [reachable(url, host) for url in clients]
+    config = replace(
+        config,
+        name=record.name if config.name == DEFAULT_NAME else config.name,
+        data_dir=str(config.data_path),
+        listen_peer_urls=_plain(peers, host) if is_plain else with_scheme(peers, secure=True),
+        listen_client_urls=clients,
+        initial_advertise_peer_urls=peer_urls,
+        advertise_client_urls=config.advertise_client_urls or tuple(advertised),
+    )
+    if config.has_own_peer_certificate or not (home.path / MEMBERS_CA).exists():
+        return replace(config, join=(), token_file="", cluster_size=0)
+    if config.console and not config.client_cert_file:
+        config = replace(
+            config, client_cert_file=str(home.path / "console.crt"), client_key_file=str(home.path / "admin.key")
+        )
+    # This authority signs members only, and behind NAT or in a pod a member does not come from its own address.
+    return replace(
+        config, join=(), token_file="", cluster_size=0, cert_dir=str(home.path), peer_skip_client_san_verification=True
+    )
+
+
+def _plain(listen_urls: Iterable[str], host: str) -> tuple[str, ...]:
+    """Return the URLs without TLS. What was open to all networks because it had TLS is then on the cluster's only."""
+    urls: list[str] = []
+    for url in listen_urls:
+        if url.startswith("https://"):
+            try:
+                address = str(socket.getaddrinfo(host, None)[0][4][0])
+            except OSError as error:
+                raise ConfigError(f"{host}, the name of this machine, has no address: {error}") from error
+            urls += with_scheme([reachable(url, address)], secure=False)
+        else:
+            urls.append(url)
+    return tuple(urls)

@@ -1,0 +1,309 @@
+"""The shell of ``formation``: a machine without a cluster asks around until it has founded one or is admitted.
+
+The proposer makes the authorities, and each founder stores their keys in one write with its promise. So all founders
+have the keys before the first one starts, and each signs its own certificates. The last write of either way is the
+record with the cluster's id; after a crash before it, the rounds go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvserver import limits
+from kvserver.cluster.bootstrap import addresses
+from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.formation import (
+    Applicant,
+    Charter,
+    Formation,
+    Found,
+    Hindrance,
+    Join,
+    Promise,
+    Standing,
+)
+from kvserver.cluster.bootstrap.initial_state import Beginning, beginning_of
+from kvserver.cluster.bootstrap.join_channel import Answerer, Json, UnknownTokenError, call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
+from kvserver.cluster.ca import (
+    MACHINE_CERTIFICATES,
+    PUBLIC,
+    SAVED,
+    Authorities,
+    PemFiles,
+    SigningRequest,
+    fingerprint,
+    new_authorities,
+    only,
+)
+from kvserver.config import Config
+from kvserver.config.join_flags import founders_expected
+from kvserver.config.options import DEFAULT_NAME
+from kvserver.errors import Code, ConfigError, KvError
+from kvserver.system.runtime import Clock, Rng, clock_problem
+from kvserver.web.listener import Listener
+
+log = logging.getLogger("kvserver.cluster.arrival")
+
+
+async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
+    """Return how the machines stand that answer, by URL, and why the others do not."""
+    failures = []
+
+    async def ask(url: str) -> Json | None:
+        try:
+            return await call(url, token, {"ask": "standing"}, limits.JOIN_CONNECT_SECONDS)
+        except KvError as error:
+            failures.append(error)
+            return None
+
+    answers = await asyncio.gather(*map(ask, urls))
+    return {url: answer for url, answer in zip(urls, answers, strict=True) if answer}, failures
+
+
+def _is_member(answer: Json) -> bool:
+    return bool(answer["standing"] and Standing.from_fields(answer["standing"]).cluster_id)
+
+
+class Arrival:
+    """One machine's way into a cluster.
+
+    Raises:
+        ConfigError: the token cannot be read.
+    """
+
+    def __init__(self, config: Config, home: Home, clock: Clock, rng: Rng) -> None:
+        self._config = config
+        self._home = home
+        self._clock = clock
+        self._rng = rng
+        self._token = JoinToken.read(config.token_file)
+        self._process_id = secrets.token_hex(8)
+        """Recognizes this process among the responses; a clone has the same machine id at first."""
+        self._is_id_from_disk = True
+        self._formation: Formation | None = None
+        self._failures: list[KvError] = []
+        """Why addresses did not answer in this round."""
+
+    async def run(self) -> None:
+        """Return when the machine's record names its cluster.
+
+        Raises:
+            StartupError: waiting would not help; says why.
+        """
+        config = self._config
+        self._home.save(self._home.record)
+        answerer = Answerer(self._home.path, lambda: [self._token.verifier()], self._answer)
+        listener = Listener("listen-peer-urls", config.listen_peer_urls, grpc=None, http=None, join=answerer.take)
+        listener.bind()
+        try:
+            listener.start()
+            await self._rounds()
+        finally:
+            listener.close()
+            await answerer.close()
+
+    async def _rounds(self) -> None:
+        told, pause = "", limits.JOIN_PAUSE_SECONDS_MIN
+        warned_at = self._clock.monotonic()
+        while not self._home.record.cluster_id:
+            try:
+                reason = await self._round()
+            except KvError as error:
+                reason = error.message
+            if not reason:
+                continue
+            failures = [error.message for error in self._failures]
+            if refusals := sorted(one.message for one in self._failures if isinstance(one, UnknownTokenError)):
+                reason = f"{refusals[0]}; {reason}"
+            if self._clock.monotonic() - warned_at > limits.WAITING_NEWS_SECONDS:
+                warned_at = self._clock.monotonic()
+                log.warning("no cluster yet: %s", reason, extra={"failures": failures})
+            elif reason != told:
+                log.info("no cluster yet: %s", reason, extra={"failures": failures})
+            pause = min(1.5 * pause, limits.JOIN_PAUSE_SECONDS_MAX) if reason == told else limits.JOIN_PAUSE_SECONDS_MIN
+            told = reason
+            await asyncio.sleep(pause)
+
+    async def _round(self) -> str:
+        """Ask everybody and take one step; return what is waited for, if anything."""
+        config, home = self._config, self._home
+        try:
+            self._token = JoinToken.read(config.token_file)
+        except ConfigError as error:
+            return str(error)  # it is being replaced
+        beginning = await asyncio.to_thread(beginning_of, config, home)
+        if beginning.content != home.record.content:
+            self._begin_anew(beginning.content)
+        urls = await addresses.join_urls(config)
+        size = founders_expected(config)
+        if self._formation is None:
+            peer_urls = addresses.given_peer_urls(config) or self._find(await self._ask(urls, beginning))
+            peer_urls = addresses.with_scheme(peer_urls, secure=True)
+            if not peer_urls:
+                return "this machine does not find itself at an address of --join, and no member of a cluster either"
+            machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
+            if self._is_id_from_disk and not Formation.may_keep_id(machine, home.record.promise):
+                self._begin_anew(beginning.content)
+                machine = replace(machine, id=home.record.id)
+            self._formation = Formation(
+                machine, size, self._rng, promise=home.record.promise, content=beginning.content
+            )
+        formation = self._formation
+        machine = formation.standing().machine
+        answers = await self._ask(formation.whom_to_ask(urls), beginning)
+        standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
+        if not any(one.cluster_id for one in standings.values()):
+            self._check_clock(beginning)
+        step = formation.decide(urls, standings, self._hindrance(beginning))
+        if isinstance(step, Promise):
+            await self._promise(step.charter, beginning)
+            formation.promised(step.charter)
+        elif isinstance(step, Found):
+            self._found(step.charter)
+        elif isinstance(step, Join):
+            via = step.via[self._rng.randrange(0, len(step.via))]  # one of them may be cut off from the others
+            await self._join(machine, step.cluster_id, via, answers[via])
+            if beginning.backup and home.record.cluster_id:
+                log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data there")
+        elif size or any(one.cluster_id for one in standings.values()):
+            return step.reason
+        else:
+            return "no member answers, and founding takes an odd number of addresses, or a DNS name and --cluster-size"
+        return ""
+
+    def _begin_anew(self, content: str) -> None:
+        """Take a new id: what was promised or asked for under the old one does not hold."""
+        self._home.renew_identity(content)
+        self._is_id_from_disk = False
+        self._formation = None
+
+    def _check_clock(self, beginning: Beginning) -> None:
+        """Refuse to bootstrap with a clock that is clearly wrong: it would date the CAs and a restore's revision."""
+        now = time.time()
+        if problem := clock_problem(now):
+            raise KvError(problem)
+        if beginning.is_restore and now < self._token.created - limits.JOIN_TOKEN_FOUNDING_SECONDS:
+            raise KvError(
+                "this machine's clock is more than a day behind the token's creation; set the clock, or give all "
+                "machines a token from 'kvserver token create --new'"
+            )
+
+    def _hindrance(self, beginning: Beginning) -> Hindrance:
+        if beginning.is_restore:
+            if not self._token.fits(fingerprint(beginning.authorities)):
+                raise KvError(
+                    "the token names authorities that were not restored: repeat 'kvserver restore' with --authorities, "
+                    "or give all machines a token from 'kvserver token create --new'"
+                )
+            return Hindrance.NONE
+        if self._home.was_member():
+            return Hindrance.FORMER_MEMBER
+        return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
+
+    async def _ask(self, urls: Sequence[str], beginning: Beginning) -> dict[str, Json]:
+        """Return the answers by URL; if no member is among them, also those of members that this machine knew."""
+        answers, self._failures = await ask_standings(urls, self._token)
+        if not (beginning.is_restore or any(map(_is_member, answers.values()))):
+            # The cluster that removed this machine may live on without any machine of --join.
+            former = [url for url in self._home.former_others(self._config.join) if url not in urls]
+            others, _ = await ask_standings(former, self._token)
+            answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
+        return answers
+
+    def _find(self, answers: dict[str, Json]) -> tuple[str, ...]:
+        """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
+        own = [url for url, answer in answers.items() if answer.get("process") == self._process_id]
+        listen_url = self._config.listen_peer_urls[0]
+        seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
+        return tuple((own or seen)[:1])
+
+    async def _answer(self, request: Json, token: Verifier, host: str) -> Json:
+        record = self._home.record
+        if record.cluster_id:
+            raise KvError(f"{record.name} is starting", Code.UNAVAILABLE)
+        if request["ask"] == "standing":
+            return {
+                "id": record.id,
+                "process": self._process_id,
+                "standing": self._formation and self._formation.standing(),
+            }
+        if request["ask"] == "proposal" and record.promise and record.promise.cluster_id == request["cluster_id"]:
+            return {"files": record.proposed[str(record.promise.cluster_id)]}
+        raise KvError("the machine that was asked has begun anew", Code.UNAVAILABLE)
+
+    async def _promise(self, charter: Charter | None, beginning: Beginning) -> None:
+        record = self._home.record
+        proposed = dict(record.proposed)  # earlier ones stay: another founder may turn out to have started
+        if charter is not None:
+            proposed[str(charter.cluster_id)] = await self._authorities_of(charter, beginning)
+        self._home.save(replace(record, promise=charter, proposed=proposed))
+
+    async def _authorities_of(self, charter: Charter, beginning: Beginning) -> PemFiles:
+        proposer = charter.founders[0]
+        if self._config.has_own_peer_certificate:
+            return {}
+        if proposer.id == self._home.record.id:
+            return beginning.authorities or new_authorities(charter.cluster_id)
+        answer = await call(proposer.peer_urls[0], self._token, {"ask": "proposal", "cluster_id": charter.cluster_id})
+        return only(answer["files"], SAVED)
+
+    def _found(self, charter: Charter) -> None:
+        home = self._home
+        if str(charter.cluster_id) not in home.record.proposed:  # a copy of a founder's disk from before its promise
+            self._begin_anew(home.record.content)
+            return
+        machine = next(founder for founder in charter.founders if founder.id == home.record.id)
+        if files := home.record.proposed[str(charter.cluster_id)]:
+            home.write(files | Authorities(files).sign_machine(self._signing_request(machine), member_id=machine.id))
+        home.save(replace(self._record(machine, charter.cluster_id), promise=charter))
+        log.info("founding cluster %x of %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
+
+    async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
+        config, home = self._config, self._home
+        if terms["plain_peers"] and not config.has_own_peer_certificate:
+            machine = replace(machine, peer_urls=addresses.with_scheme(machine.peer_urls, secure=False))
+        if config.name == DEFAULT_NAME and (former := terms.get("names", {}).get(machine.peer_urls[0])):
+            machine = replace(machine, name=former)  # a member that has moved away may be named after this address
+        needs_certificates = not (terms["plain_peers"] or config.has_own_peer_certificate)
+        has_client_side = config.cert_file or config.auto_tls or addresses.are_plain(config.listen_client_urls)
+        if not (needs_certificates or has_client_side or terms["plain_clients"]):
+            raise ConfigError("the cluster signs no certificates, and serves clients with TLS: give --cert-file")
+        signing = self._signing_request(machine) if needs_certificates else None
+        request = {"ask": "join", "cluster_id": cluster_id, "machine": machine, "signing": signing}
+        answer = await call(url, self._token, request)
+        if "refused" in answer:
+            raise ConfigError(answer["refused"])
+        if "removed" in answer:
+            self._begin_anew(home.record.content)
+            return
+        authority = fingerprint(answer["files"]) if needs_certificates else ""
+        if not (config.has_own_peer_certificate or self._token.fits(authority)):
+            raise ConfigError(f"--token-file={config.token_file} names another authority than the one at {url}")
+        if needs_certificates:
+            home.write(only(answer["files"], (*PUBLIC, *MACHINE_CERTIFICATES)))
+            home.drop_keys()  # only now: the cluster has shown that it has them
+        is_plain = terms["plain_clients"] and not needs_certificates
+        home.save(replace(self._record(machine, cluster_id), has_plain_clients=is_plain))
+        log.info("joined cluster %x as member %x, %s", cluster_id, machine.id, machine)
+        if addresses.are_plain(machine.peer_urls):
+            log.warning("the cluster does not encrypt, so neither does this member")
+
+    def _signing_request(self, machine: Applicant) -> SigningRequest:
+        return self._home.signing_request(machine.name, addresses.hosts_of(self._config, machine.peer_urls))
+
+    def _record(self, machine: Applicant, cluster_id: int) -> MachineRecord:
+        content = self._home.record.content
+        return MachineRecord(
+            machine.id,
+            content,
+            cluster_id=cluster_id,
+            name=machine.name,
+            peer_urls=machine.peer_urls,
+            first_token=self._token.verifier().encode(),
+        )

@@ -1,0 +1,263 @@
+"""One request and its answer on the peer port, between two who have a token in common and no certificates yet.
+
+    caller                               answerer
+    greeting, in the clear        ->
+                                  <-     one byte; TLS 1.3 begins, with a certificate that says nothing
+                                  <-     nonce
+    nonce, request's hash, proof  ->
+                                  <-     proof; or zeros, and the end
+    request                       ->
+                                  <-     answer
+
+Both proofs cover the nonces, the hash of the certificate shown and the hash of the request, which holds the keys to be
+signed. So a proof is of no use on another connection, and neither end tells anything before the other has proved.
+The greeting keeps these connections apart from those of members, where TLS itself goes on demanding a certificate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import logging
+import secrets
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from kvserver import limits
+from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
+from kvserver.config.flag_parsing import address_of
+from kvserver.errors import Code, KvError, StartupError
+from kvserver.security.handshake_errors import meaning_of
+from kvserver.security.issuing import replace_file, self_signed
+from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsMachine
+from kvserver.web.handshakes import attend
+from kvserver.web.protocols import JOIN_GREETING
+
+log = logging.getLogger("kvserver.cluster.channel")
+
+Json = dict[str, Any]
+
+_BYTES = 32
+"""Of each nonce, hash and proof."""
+_GO_ON = b"\x00"
+
+
+class NoAnswerError(KvError):
+    """Nobody who knows the token has answered; says where and why."""
+
+    code = Code.UNAVAILABLE
+
+
+class UnknownTokenError(NoAnswerError):
+    """A machine runs there, and does not know the token."""
+
+
+class _Encrypted:
+    """TLS on a stream. That of asyncio keeps its socket when it is cancelled before the handshake."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, machine: TlsMachine) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._machine = machine
+        self._plain = b""
+
+    async def shake_hands(self) -> None:
+        received = b""
+        while not self._machine.shake_hands(received):
+            self._send(self._machine.output())
+            received = await self._receive()
+        self._send(self._machine.output())
+        self._plain = self._machine.decrypt(b"")
+
+    def write(self, data: bytes) -> None:
+        self._send(self._machine.encrypt(data))
+
+    async def read(self, size: int) -> bytes:
+        while len(self._plain) < size:
+            self._plain += self._machine.decrypt(await self._receive())
+        data, self._plain = self._plain[:size], self._plain[size:]
+        return data
+
+    def write_frame(self, body: bytes) -> None:
+        self.write(len(body).to_bytes(4, "big") + body)
+
+    async def read_frame(self) -> bytes:
+        size = int.from_bytes(await self.read(4), "big")
+        if size > limits.PEER_PAGE_BYTES_MAX:
+            raise ValueError(f"a message of {size} bytes is too large")
+        return await self.read(size)
+
+    def _send(self, data: bytes) -> None:
+        if self._writer.is_closing():
+            raise EOFError
+        self._writer.write(data)
+
+    async def _receive(self) -> bytes:
+        if self._machine.is_ended or not (data := await self._reader.read(RECORD_BYTES_MAX)):
+            raise EOFError
+        return data
+
+
+async def call(url: str, token: JoinToken, request: Json, seconds: float = limits.JOIN_REQUEST_SECONDS) -> Json:
+    """Return the answer of the machine at a peer URL, whose scheme does not matter.
+
+    Raises:
+        NoAnswerError: there is none.
+        KvError: what the machine has answered.
+    """
+    address, place = address_of(url), url.partition("://")[2]
+    try:
+        async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS):
+            reader, writer = await asyncio.open_connection(address.host, address.port)
+        try:
+            async with asyncio.timeout(seconds):
+                body = await _exchange(reader, writer, token, orjson.dumps(request))
+        finally:
+            writer.transport.abort()
+        if body is None:
+            raise UnknownTokenError(
+                f"{place}: the token is not accepted there: it was revoked, or is of another cluster"
+            )
+        answer: Json = orjson.loads(body)
+    except TimeoutError:
+        reason = "no answer in time"
+    except (EOFError, ConnectionResetError):
+        reason = "the connection was closed: no peer port, an older release, or a cluster without tokens"
+    except OSError as error:
+        reason = meaning_of(error)
+    except ValueError as error:
+        reason = str(error)
+    else:
+        if "error" in answer:
+            raise KvError(answer["error"], answer["code"])
+        return answer
+    raise NoAnswerError(f"{place}: {reason}")
+
+
+async def _exchange(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, token: JoinToken, body: bytes
+) -> bytes | None:
+    """Return the answer; None if the other end does not prove the token."""
+    if not writer.is_closing():
+        writer.write(JOIN_GREETING)
+    if await reader.readexactly(1) != _GO_ON:
+        raise EOFError
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # the proof vouches for the certificate
+    machine = TlsMachine(context, server_side=False)
+    stream = _Encrypted(reader, writer, machine)
+    await stream.shake_hands()
+    opening = secrets.token_bytes(_BYTES) + _hash(body)
+    transcript = _hash(machine.certificates()[0]) + await stream.read(_BYTES) + opening
+    stream.write(opening + token.proof(transcript))
+    if not hmac.compare_digest(await stream.read(_BYTES), token.verifier().proof(transcript)):
+        return None
+    stream.write_frame(body)
+    return await stream.read_frame()
+
+
+class Answerer:
+    """The answering end.
+
+    Args:
+        folder: a private one, for the moment in which the certificate is a file.
+        verifiers: returns those of the tokens that count now.
+        answer: gets a request, the token that was proved and the caller's address; refuses with ``KvError``.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        verifiers: Callable[[], Iterable[Verifier]],
+        answer: Callable[[Json, Verifier, str], Awaitable[Json]],
+    ) -> None:
+        self._verifiers = verifiers
+        self._answer = answer
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._refused: set[str] = set()
+        issued = self_signed("kvserver", (), 1)
+        self._shown = _hash(ssl.PEM_cert_to_DER_cert(issued.certificate.decode()))
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._context.num_tickets = 0
+        path = folder / "channel.pem"
+        replace_file(path, issued.key + issued.certificate, 0o600)
+        self._context.load_cert_chain(path)
+        path.unlink()
+
+    def take(self, sock: socket.socket, peer: str) -> None:
+        """Serve a connection whose greeting has come and is still unread."""
+        if len(self._tasks) < limits.JOIN_CONNECTIONS_MAX:
+            attend(sock, self._serve(sock, peer.rpartition(":")[0].strip("[]")), self._tasks)
+        else:
+            sock.close()
+
+    async def close(self) -> None:
+        """End all connections."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _serve(self, sock: socket.socket, host: str) -> None:
+        try:
+            with ExitStack() as stack:
+                stack.callback(sock.close)
+                sock.recv(len(JOIN_GREETING))
+                sock.send(_GO_ON)
+                reader, writer = await asyncio.open_connection(sock=sock)
+                stack.callback(writer.transport.abort)
+                stream = _Encrypted(reader, writer, TlsMachine(self._context, server_side=True))
+                async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
+                    await stream.shake_hands()
+                    proved = await self._receive(stream, host)
+                if proved:
+                    async with asyncio.timeout(limits.JOIN_REQUEST_SECONDS):
+                        stream.write_frame(orjson.dumps(await self._outcome(*proved, host)))
+                async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
+                    await reader.read(1)  # the caller closes when it has read all
+        except (OSError, EOFError, ValueError) as error:
+            log.debug("a request from %s broke off: %r", host, error)
+
+    async def _receive(self, stream: _Encrypted, host: str) -> tuple[bytes, Verifier] | None:
+        """Return the request and the token of its caller; None if that knows none."""
+        nonce = secrets.token_bytes(_BYTES)
+        stream.write(nonce)
+        opening, proof = await stream.read(2 * _BYTES), await stream.read(_BYTES)
+        transcript = self._shown + nonce + opening
+        verifier = next((one for one in self._verifiers() if one.accepts(proof, transcript)), None)
+        if verifier is None:
+            stream.write(bytes(_BYTES))
+            if len(self._refused) >= limits.PEER_REFUSALS_NOTED:
+                self._refused.clear()
+            if host not in self._refused:  # it asks again and again
+                self._refused.add(host)
+                log.warning("refused a machine whose token is not known here", extra={"from": host})
+            return None
+        stream.write(verifier.proof(transcript))
+        body = await stream.read_frame()
+        if _hash(body) != opening[_BYTES:]:
+            raise ValueError("the proof is of another request")
+        return body, verifier
+
+    async def _outcome(self, body: bytes, verifier: Verifier, host: str) -> Json:
+        try:
+            return await self._answer(orjson.loads(body), verifier, host)
+        except KvError as error:
+            return {"error": error.message, "code": error.code}
+        except (StartupError, OSError) as error:
+            return {"error": str(error), "code": Code.FAILED_PRECONDITION}
+        except (KeyError, TypeError, ValueError) as error:
+            return {"error": f"the request cannot be read: {error!r}", "code": Code.INVALID_ARGUMENT}
+
+
+def _hash(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()

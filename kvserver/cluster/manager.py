@@ -1,0 +1,202 @@
+"""The server's one entry to this package: finds a machine its place in a cluster, and looks after it there."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from dataclasses import replace
+
+from kvserver.cluster.autopilot.clone_detection import watch_for_clones
+from kvserver.cluster.autopilot.healer import Healer
+from kvserver.cluster.bootstrap import addresses, initial_state
+from kvserver.cluster.bootstrap.bootstrapper import Arrival
+from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, Home
+from kvserver.cluster.bootstrap.join_channel import Answerer, UnknownTokenError, call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.ca import MEMBERS_CA
+from kvserver.cluster.join_server import Registrar
+from kvserver.cluster.pki.cert_renewer import Upkeep, renew_at_start
+from kvserver.cluster.pki.signer import Signer
+from kvserver.cluster.pki.trust_ledger import TrustLedger
+from kvserver.config import Config
+from kvserver.errors import ConfigError, KvError
+from kvserver.metrics import Metrics
+from kvserver.node.core.engine import Engine
+from kvserver.node.start.bootstrap import Identity
+from kvserver.node.start.data_dir import has_empty_log, has_log
+from kvserver.node.start.force_new_cluster import FORCED
+from kvserver.node.start.wal_pairing import Pairing
+from kvserver.peer import Network
+from kvserver.storage import Lock, OsFileSystem
+from kvserver.system.background_tasks import begin_duty
+from kvserver.system.runtime import Clock, Rng
+
+log = logging.getLogger("kvserver.cluster.attendant")
+
+
+class Attendant:
+    """Accompanies one member: :meth:`find_place` if it has ``--join``, :meth:`attend`, :meth:`stop`, :meth:`close`.
+
+    Args:
+        config: as it was given.
+        clock: monotonic time.
+        rng: randomness that need not be secret.
+    """
+
+    def __init__(self, config: Config, clock: Clock, rng: Rng) -> None:
+        self._given = config
+        self._clock = clock
+        self._rng = rng
+        self._home = Home(config.data_path)
+        self._lock: Lock | None = None
+        self._registrar: Registrar | None = None
+        self._answerer: Answerer | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def find_place(self, *, was_removed: bool) -> tuple[Config, Identity | None]:
+        """Wait until the machine has a cluster.
+
+        Args:
+            was_removed: whether the member that ran here until now has learned that it was removed.
+
+        Returns:
+            The configuration to run with, and who the member is unless its log says so.
+
+        Raises:
+            StartupError: the flags or the data directory cannot be used.
+        """
+        given, home, fs = self._given, self._home, OsFileSystem()
+        self._lock = home.lock()
+        home.load()
+        if was_removed or home.record.is_removed:
+            # After an interrupted attempt, parts of the log may have been moved already.
+            home.put_aside(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
+        is_new = not has_log(fs, given.wal_path)
+        if is_new:
+            Pairing(fs, given.data_path, given.wal_path).check_without_log()
+            if given.force_new_cluster:
+                raise ConfigError(f"--force-new-cluster needs a member's data, and {given.data_path} has none")
+            home.create()
+            if not home.record.cluster_id:
+                await Arrival(given, home, self._clock, self._rng).run()
+        elif not home.record.cluster_id:
+            raise ConfigError(
+                f"--data-dir={given.data_path} has no cluster that machines can join, and {given.wal_path} holds a "
+                "log. To keep that data, start as before without --join and, if the cluster has no token yet, run "
+                f"'kvserver token create --data-dir {given.data_path}'; to join another cluster, use empty directories"
+            )
+        elif given.force_new_cluster and not (home.path / FORCED).exists():
+            await self._refuse_beside_leader()
+            if home.read(MEMBERS_CA) and not home.has_keys():  # no refusal: a spare may have the last copy of the data
+                log.warning(
+                    "this member lacks the authorities' keys, so no machine can join it: run 'kvserver cert restore "
+                    "DIR' here, with a folder from 'kvserver cert save' or a former voter's replaced-<id>/cluster"
+                )
+        config = addresses.member_config(given, home)
+        if addresses.is_local_only(config.initial_advertise_peer_urls, given.join):
+            log.warning(
+                "this member is advertised at %s, where other machines of --join cannot reach it: restart it with its "
+                "network address in --initial-advertise-peer-urls",
+                ",".join(config.initial_advertise_peer_urls),
+            )
+        renew_at_start(config, home)
+        return self._first_start(config) if is_new else (config, None)
+
+    async def _refuse_beside_leader(self) -> None:
+        """Refuse to force a second cluster, as would happen if the flag were added to the line of all machines."""
+        token = JoinToken.read(self._given.token_file)
+        for url in dict.fromkeys([*await addresses.join_urls(self._given), *self._home.others()]):
+            try:
+                answer = await call(url, token, {"ask": "standing"})
+            except UnknownTokenError as error:
+                raise ConfigError(
+                    f"--force-new-cluster could make a second cluster: {error}. Give this machine the token of that "
+                    "one, or stop that one"
+                ) from error
+            except KvError as error:
+                log.info("no majority found: %s", error)
+                continue
+            if answer.get("has_majority"):
+                raise ConfigError(f"--force-new-cluster would make a second cluster: the one at {url} has its majority")
+
+    def _first_start(self, config: Config) -> tuple[Config, Identity]:
+        record = self._home.record
+        if record.promise is None:
+            return replace(config, initial_snapshot=""), Identity(record.cluster_id, record.id)
+        beginning = initial_state.beginning_of(self._given, self._home)
+        if beginning.content != record.content:
+            raise ConfigError(
+                "this machine agreed to found its cluster with another backup or other certificates: start it with the "
+                "flags that it had, or with an empty --data-dir"
+            )
+        identity = Identity(record.cluster_id, record.id, record.promise.members())
+        return replace(config, initial_snapshot=beginning.backup), identity
+
+    def attend(
+        self, config: Config, engine: Engine, network: Network, metrics: Metrics, on_removed: Callable[[], None]
+    ) -> None:
+        """Begin to answer other machines, to renew certificates, and to heal the cluster when this member leads.
+
+        Args:
+            config: what the member runs with.
+            engine: the member.
+            network: its connections to the other members.
+            metrics: gets those of healing.
+            on_removed: called when the member turns out to have been removed.
+
+        Raises:
+            StartupError, OSError: the data directory cannot be used.
+        """
+        home = self._home
+        home.create()
+        home.load()
+        initial_state.discard(home)
+        home.write({OPERATOR_URL: addresses.reachable(config.listen_peer_urls[0], "127.0.0.1")})
+        ledger = TrustLedger(engine)
+        signer = Signer(engine, home, ledger)
+        healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
+        healer.on_promoted = signer.share_keys
+        metrics.add_source(healer.samples)
+        self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
+        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
+        upkeep.offer_admin_env()
+        for listener in (upkeep.note_first_token, upkeep.store_revocations):
+            listener()
+            engine.machine.settings_listeners.append(listener)
+        self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
+        self._tasks = [begin_duty(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
+
+    def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
+        """Begin to look for another process with this member's id at ``--join``, after :meth:`attend`."""
+        assert self._registrar is not None
+        own_urls, process_id = config.initial_advertise_peer_urls, self._registrar.process_id
+        work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
+        self._tasks.append(begin_duty(work, "looks for clones"))
+
+    async def finish_founding(self) -> None:
+        """Return when a cluster that this member has founded has its first settings, or the member has stopped."""
+        if self._registrar is not None:
+            await self._registrar.finish_founding()
+
+    def take(self, sock: socket.socket, peer: str) -> None:
+        """Serve a connection to the peer port that begins with the greeting of ``channel``."""
+        if self._answerer is None:
+            sock.close()
+        else:
+            self._answerer.take(sock, peer)
+
+    async def stop(self) -> None:
+        """End what :meth:`attend` began."""
+        answerer, self._answerer = self._answerer, None
+        for task in self._tasks:
+            task.cancel()
+        if answerer is not None:
+            await answerer.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def close(self) -> None:
+        """Give up the data directory."""
+        if self._lock is not None:
+            self._lock.release()

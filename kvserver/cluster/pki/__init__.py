@@ -1,0 +1,1 @@
+"""The cluster's own PKI: certificate signing, renewal and revocation."""

@@ -1,0 +1,286 @@
+"""Keeps the files of a running member current: certificates, revocation lists, the authorities' keys, ``admin.env``.
+
+A member in touch with its cluster needs no token for any of it. One without a leader asks with the token whether it was
+removed, and for a certificate if its own has ended: the others may not be able to tell it over their own connections.
+It also asks who runs at the addresses of ``--join``: if the majority has moved, no leader can record the new addresses.
+
+Files are written on the loop: that is rare, and a thread could go on writing after the data was put aside.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+
+from kvserver import limits
+from kvserver.cluster.autopilot.healer import Healer
+from kvserver.cluster.bootstrap import addresses
+from kvserver.cluster.bootstrap.bootstrapper import ask_standings
+from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.formation import Applicant, Standing
+from kvserver.cluster.bootstrap.join_channel import call
+from kvserver.cluster.bootstrap.join_tokens import JoinToken
+from kvserver.cluster.ca import (
+    KEYS,
+    MACHINE_CERTIFICATES,
+    MEMBERS_CA,
+    PUBLIC,
+    Authorities,
+    PemFiles,
+    SigningRequest,
+    only,
+)
+from kvserver.cluster.pki.signer import Signer
+from kvserver.cluster.pki.trust_ledger import TrustLedger, holder_of
+from kvserver.config import Config
+from kvserver.errors import Code, ConfigError, KvError, StartupError
+from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
+from kvserver.node.core.engine import Engine
+from kvserver.security.cert_directory import member_hosts
+from kvserver.security.issuing import needs_renewal
+from kvserver.security.revocation import revoked_serials
+from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
+from kvserver.system.bounded_input import read_file
+
+log = logging.getLogger("kvserver.cluster.upkeep")
+
+
+def due_request(config: Config, home: Home) -> SigningRequest | None:
+    """Return the request for certificates if this machine needs new ones."""
+    if not (home.path / MEMBERS_CA).exists():
+        return None
+    hosts = addresses.hosts_of(config, (*config.initial_advertise_peer_urls, *home.record.peer_urls))
+    is_due = needs_renewal(home.path / "member.crt", home.path / MEMBERS_CA, member_hosts(hosts), datetime.now(UTC))
+    is_whole = all((home.path / name).exists() for name in MACHINE_CERTIFICATES)
+    return None if is_whole and not is_due else home.signing_request(config.name, hosts)
+
+
+def renew_alone(config: Config, home: Home) -> None:
+    """Renew a voter's certificates if it is time. It needs nobody, so a cluster starts whose certificates all ended."""
+    if home.has_keys() and (request := due_request(config, home)):
+        _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request, member_id=home.record.id))
+
+
+def renew_at_start(config: Config, home: Home) -> None:
+    """Like :func:`renew_alone`, but a member whose CA has expired starts anyway: its data has to be backed up."""
+    try:
+        renew_alone(config, home)
+    except StartupError as error:
+        if not (home.path / "member.crt").exists():
+            raise
+        _warn(str(error))
+
+
+def _keep(home: Home, files: PemFiles) -> None:
+    home.write(only(files, MACHINE_CERTIFICATES))
+    log.info("renewed the certificates of this machine")
+
+
+def _warn(trouble: str) -> None:
+    log.warning("tokens or certificates need attention: %s", trouble)
+
+
+@dataclass(slots=True)
+class Upkeep:
+    """Looks after one member.
+
+    Attributes:
+        given: the configuration as it was given.
+        config: the one that the member runs with.
+        on_removed: called when another member says that this one was removed.
+        on_located: called with the id of another member and the peer URLs at which it says that it runs.
+    """
+
+    given: Config
+    config: Config
+    engine: Engine
+    home: Home
+    ledger: TrustLedger
+    signer: Signer
+    healer: Healer
+    on_removed: Callable[[], None]
+    on_located: Callable[[int, tuple[str, ...]], None]
+    _told: set[str] = field(default_factory=set)
+    _has_admin_env: bool = False
+    _paused_until: float = 0.0
+
+    async def run(self) -> None:
+        """Look again and again, until cancelled; each trouble is logged when it begins."""
+        while True:
+            await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
+            try:
+                troubles = await self._look()
+            except (KvError, StartupError, OSError, ValueError) as error:
+                troubles = {str(error)}
+            for trouble in sorted(troubles - self._told):
+                _warn(trouble)
+            self._told = troubles
+
+    def offer_admin_env(self) -> None:
+        """Write ``admin.env`` once, if the member's client port is secured by the cluster's authorities."""
+        given, home = self.given, self.home
+        has_own = not given.cert_dir and (given.cert_file or given.trusted_ca_file)
+        if not (self._has_admin_env or has_own) and (home.path / "admin.crt").exists():
+            urls = self.engine.background_tasks.client_urls
+            home.write_admin_env([url for url in urls if not addresses.are_plain([url])] or urls)
+            self._has_admin_env = True
+            log.info("kvctl and etcdctl work on this machine after: source %s", home.admin_env)
+
+    async def _look(self) -> set[str]:
+        """Do what is due; return what a person has to see to."""
+        renew_alone(self.config, self.home)
+        if self.engine.is_leaderless:
+            return await self._report_back() if self.given.join else set()
+        if not self.engine.background_tasks.is_published:
+            return set()  # it is catching up: its settings may be older than its files
+        if not self.ledger.has_begun:
+            return set()  # a new cluster has not stored its first token yet
+        await self._keep_record()
+        if self.ledger.authorities():
+            await self._keep_certificates()
+        return {self._token_trouble(), self._revocation_trouble()} - {""}
+
+    def note_first_token(self) -> None:
+        """Give a member that began by a list its record as soon as there is a token: its next start may use that."""
+        if self.ledger.has_begun and not self.home.record.cluster_id:
+            try:
+                self.home.save(self._listed_record())
+            except OSError as error:
+                _warn(str(error))
+
+    def store_revocations(self) -> None:
+        """Write the revocation lists as they are applied, so that a member that has caught up also enforces them.
+
+        Lists only grow. While the log is replayed, the settings may be older than the files, which then stay.
+        """
+        try:
+            for name, text in only(self.ledger.authorities(), (MEMBERS_REVOKED, CLIENTS_REVOKED)).items():
+                stored = self.home.read(name).get(name)
+                if text != stored and (not stored or revoked_serials(text.encode()) - revoked_serials(stored.encode())):
+                    self.home.write({name: text})
+        except (OSError, ValueError) as error:
+            _warn(str(error))  # the next round writes them again
+
+    def _listed_record(self) -> MachineRecord:
+        """Return the record with which a member that began by a list can go on with ``--join``."""
+        config, engine = self.config, self.engine
+        own = engine.machine.membership.get(engine.member_id)
+        if own is None:
+            return self.home.record
+        return MachineRecord(
+            engine.member_id,
+            cluster_id=engine.machine.headers.cluster_id,
+            name=config.name,
+            peer_urls=own.peer_urls,
+            has_plain_clients=addresses.are_plain((*own.peer_urls, *config.listen_client_urls)),
+        )
+
+    async def _keep_record(self) -> None:
+        """Keep the record and the addresses of the others current, and tell the cluster of a new address."""
+        config, engine, record = self.config, self.engine, self.home.record
+        peer_urls = config.initial_advertise_peer_urls
+        if self.given.join:
+            if peer_urls != record.peer_urls:
+                try:
+                    await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
+                except KvError as error:
+                    if error.code != Code.UNAVAILABLE:
+                        raise
+                    log.debug("the new address is not recorded yet: %s", error)  # others may be moving too
+                    return
+            record = replace(record, first_token="", peer_urls=peer_urls)
+        else:
+            record = self._listed_record()
+        if record != self.home.record:
+            self.home.save(record)
+        others = (one for one in engine.machine.membership.members() if one.member_id != engine.member_id)
+        self.home.note_others(self.given.join, [url for member in others for url in member.peer_urls])
+
+    async def _keep_certificates(self) -> None:
+        home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()
+        if home.read(*public) != public:
+            home.write(public)
+        self.signer.ask_for_keys()
+        if request := self._request():
+            self._take(await self.signer.machine(request, member_id))
+        certificates = home.read(*MACHINE_CERTIFICATES).values()
+        await self.ledger.note_issued(certificates, holder_of("members", self.config.name), member_id)
+        self.offer_admin_env()
+
+    def _request(self) -> SigningRequest | None:
+        """Return what to have another member sign now, if anything."""
+        is_paused = asyncio.get_running_loop().time() < self._paused_until
+        return None if is_paused else due_request(self.config, self.home)
+
+    def _take(self, files: PemFiles) -> None:
+        """Keep what another member has signed; if that is due already, asking again at once would not help."""
+        _keep(self.home, files)
+        if due_request(self.config, self.home):
+            self._paused_until = asyncio.get_running_loop().time() + limits.JOIN_RENEWAL_PAUSE_SECONDS
+            _warn("new certificates have wrong dates for this machine: the members' clocks differ")
+
+    def _token_trouble(self) -> str:
+        path = self.given.token_file
+        try:
+            if not path or JoinToken.read(path).verifier() in self.ledger.tokens():
+                return ""
+        except ConfigError as error:
+            return f"{error}; without a token this machine cannot join again after a loss"
+        return f"the token in {path} does not count in this cluster, so this machine cannot join again after a loss"
+
+    def _revocation_trouble(self) -> str:
+        """Return what to do if the cluster has revoked more than the lists in this member's own flags have."""
+        wanted, path = self.ledger.authorities().get(CLIENTS_REVOKED), self.config.client_tls.crl_file
+        if not wanted or path == str(self.home.path / CLIENTS_REVOKED):
+            return ""
+        trouble = (
+            f"this member's own revocation lists lack what the cluster has revoked: give it {self.home.path}/*.crl"
+        )
+        try:
+            own = revoked_serials(read_file(path, INPUT_LARGE_FILE_BYTES_MAX))
+            return "" if revoked_serials(wanted.encode()) <= own else trouble
+        except FileNotFoundError:
+            return trouble
+
+    async def _report_back(self) -> set[str]:
+        """Ask the other machines, one after the other, what has become of this member."""
+        config, engine, home = self.config, self.engine, self.home
+        token = JoinToken.read(self.given.token_file)
+        signing = self._request()
+        request = {
+            "ask": "return",
+            "cluster_id": engine.machine.headers.cluster_id,
+            "machine": Applicant(engine.member_id, config.name, config.initial_advertise_peer_urls),
+            "signing": signing,
+            "certificate": home.read("member.crt").get("member.crt", ""),
+        }
+        known = {url for member in engine.machine.membership.members() for url in member.peer_urls}
+        urls = sorted({*known, *await addresses.join_urls(self.given)} - {*config.initial_advertise_peer_urls})
+        await self._locate_members(urls, token)
+        failures = set()
+        for url in urls:
+            try:
+                answer = await call(url, token, request, limits.PEER_DIAL_SECONDS)
+            except KvError as error:
+                failures.add(f"this machine's certificate is not renewed yet: {error}")
+                continue
+            if "removed" in answer:
+                self.on_removed()
+                return set()
+            if signing:
+                self._take(answer["files"])
+                return set()
+        return failures if signing else set()
+
+    async def _locate_members(self, urls: Sequence[str], token: JoinToken) -> None:
+        """Report the members that run at other peer URLs than the log says."""
+        answers, _ = await ask_standings(urls, token)
+        standings = [Standing.from_fields(answer["standing"]) for answer in answers.values() if answer["standing"]]
+        machines = {one.machine for one in standings if one.cluster_id == self.engine.machine.headers.cluster_id}
+        for member in self.engine.machine.membership.members():
+            places = {machine.peer_urls for machine in machines if machine.id == member.member_id}
+            if len(places) == 1 and member.peer_urls not in places:  # of two, one is a clone
+                self.on_located(member.member_id, places.pop())

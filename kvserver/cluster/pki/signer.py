@@ -1,0 +1,151 @@
+"""The cluster as a certificate authority: any member may be asked, and those without the keys ask the leader.
+
+The leader sends the keys to a spare that it has promoted, and a voter that lacks them asks the others. They come in a
+call of their own to its address, not as the answer, so nobody gets them by naming a voter's id.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
+
+import orjson
+
+from kvserver.cluster.bootstrap.addresses import are_plain
+from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.join_channel import Json
+from kvserver.cluster.ca import KEYS, PUBLIC, Authorities, PemFiles, SigningRequest, only
+from kvserver.cluster.pki.trust_ledger import AUTHORITY, UNRECORDED, TrustLedger, holder_of
+from kvserver.errors import Code, KvError, StartupError
+from kvserver.node.core import leader_calls
+from kvserver.node.core.engine import Engine
+from kvserver.node.core.transport import Done, Result
+from kvserver.node.service import outcome
+
+log = logging.getLogger("kvserver.cluster.signer")
+
+
+class Signer:
+    """Signs and revokes for one member; refusals are ``KvError``."""
+
+    def __init__(self, engine: Engine, home: Home, ledger: TrustLedger) -> None:
+        self._engine = engine
+        self._home = home
+        self._ledger = ledger
+        engine.register_call(leader_calls.SIGN, partial(_answer, self._sign_here))
+        engine.register_call(leader_calls.WANT_KEYS, partial(_answer, self._send_keys))
+        engine.register_call(leader_calls.TAKE_KEYS, partial(_answer, self._take_keys))
+
+    def check_signs(self) -> None:
+        """Refuse if the cluster has no authorities."""
+        if not self._ledger.authorities():
+            raise KvError(
+                "the cluster signs no certificates: give it the authorities of 'kvserver cert init DIR' with "
+                "'kvserver cert restore DIR' on a voter, or go on making certificates yourself",
+                Code.FAILED_PRECONDITION,
+            )
+
+    async def machine(self, request: SigningRequest, member_id: int) -> PemFiles:
+        """Return the certificates of a member's machine, and the authorities' public files."""
+        files = await self._sign({"machine": asdict(request), "member_id": member_id})
+        await self._ledger.note_issued(files.values(), holder_of("members", request.name), member_id)
+        return self._ledger.authorities() | files
+
+    async def client(self, key: str, name: str, days: int, *, names_user: bool) -> PemFiles:
+        """Return ``client.crt`` for a public key, and the authorities' public files."""
+        files = await self._sign({"client": {"key": key, "name": name, "days": days, "names_user": names_user}})
+        await self._ledger.note_issued(files.values(), holder_of("clients", name))
+        return self._ledger.authorities() | files
+
+    async def revoke(self, name: str) -> int:
+        """Revoke the certificates of a client, or of former members of a name; return how many they are."""
+        kind, _, rest = name.rpartition("/")
+        holders = [holder_of(one, rest) for one in ([kind] if kind else ["clients", "members"])]
+        found = [entry for entry in self._ledger.issued() if entry[1] in holders]
+        if len({holder for _, holder, _ in found}) > 1:
+            raise KvError(f"there is a client and a member of that name: say clients/{name} or members/{name}")
+        members = self._engine.machine.membership.members()
+        in_use = {one for member in members for one in (member.member_id, holder_of("members", member.name))}
+        serials = [serial for serial, holder, member_id in found if (member_id or holder) not in in_use]
+        if not serials:
+            unknown = f"nothing was issued to {name}" + (f". {UNRECORDED}" if self._ledger.is_restored else "")
+            raise KvError(f"{name} is a member: remove it first" if found else unknown)
+        before = self._ledger.authorities()
+        lists = await self._sign({"revoke": [f"{serial:x}" for serial in serials], "before": before})
+        await self._ledger.change(
+            {AUTHORITY + file: text for file, text in lists.items()},
+            {AUTHORITY + file: before.get(file) for file in lists},
+        )
+        return len(serials)
+
+    def ask_for_keys(self) -> None:
+        """Have the other voters send the keys, if this member votes and lacks them."""
+        engine = self._engine
+        voters = set(engine.machine.conf_state.voters)
+        if engine.member_id in voters and not self._home.has_keys():
+            for voter in voters - {engine.member_id}:
+                engine.transport.call(voter, leader_calls.WANT_KEYS, orjson.dumps({"id": engine.member_id}), _note)
+
+    def share_keys(self, member_id: int) -> None:
+        """Send the keys to a new voter, if this member has them: its disk may be the only one that does."""
+        if self._ledger.authorities() and self._home.has_keys():
+            _answer(self._send_keys, orjson.dumps({"id": member_id}), _note)
+
+    async def _sign(self, order: Json) -> PemFiles:
+        self.check_signs()
+        if self._home.has_keys():
+            return self._sign_here(order)
+        files: PemFiles = orjson.loads(
+            await outcome(partial(self._engine.ask_leader, leader_calls.SIGN), orjson.dumps(order))
+        )
+        return files
+
+    def _sign_here(self, order: Json) -> PemFiles:
+        authorities = Authorities(only(order.get("before") or self._ledger.authorities(), PUBLIC) | self._keys())
+        if "machine" in order:
+            return authorities.sign_machine(SigningRequest(**order["machine"]), member_id=order.get("member_id", 0))
+        if "client" in order:
+            return {"client.crt": authorities.sign_client(**order["client"])}
+        return authorities.revoke([int(serial, 16) for serial in order["revoke"]])
+
+    def _keys(self) -> PemFiles:
+        if not self._home.has_keys():
+            raise KvError(
+                f"{self._engine.settings.name} has not got the authorities' keys yet; if no voter has them, put them "
+                "back with 'kvserver cert restore DIR'",
+                Code.UNAVAILABLE,
+            )
+        return self._home.read(*KEYS)
+
+    def _send_keys(self, order: Json) -> PemFiles:
+        member = self._engine.machine.membership.get(order["id"])
+        if member is None or member.is_learner or any(are_plain([url]) for url in member.peer_urls):
+            raise KvError("the authorities' keys go to voters only, and only over TLS", Code.PERMISSION_DENIED)
+        self._engine.transport.call(member.member_id, leader_calls.TAKE_KEYS, orjson.dumps(self._keys()), _note)
+        return {}
+
+    def _take_keys(self, keys: Json) -> PemFiles:
+        if not self._home.has_keys():
+            Authorities(self._ledger.authorities() | only(keys, KEYS))
+            self._home.write(only(keys, KEYS))
+            log.info("got the authorities' keys, as a voter")
+        return {}
+
+
+def _answer(work: Callable[[Json], PemFiles], payload: bytes, done: Done) -> None:
+    """Answer a call of another member; nothing in it may end this one."""
+    result: Result
+    try:
+        result = orjson.dumps(work(orjson.loads(payload)))
+    except KvError as error:
+        result = error
+    except (StartupError, OSError, AttributeError, KeyError, TypeError, ValueError) as error:
+        result = KvError(str(error), Code.FAILED_PRECONDITION)
+    done(result)
+
+
+def _note(result: Result) -> None:
+    if isinstance(result, KvError):
+        log.debug("the authorities' keys were not passed on, and will be asked for again: %s", result)

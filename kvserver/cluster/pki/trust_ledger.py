@@ -1,0 +1,147 @@
+"""Whom a cluster trusts, as a part of its replicated settings.
+
+    since                when it got its first token; keeps the settings from ever being empty again
+    token/<id>           the verifier of each token that counts
+    authority/<file>     the authorities' certificates and revocation lists
+    issued/<serial>      whose certificate that is, to revoke it: clients/NAME or members/NAME, and the member's id
+    expires/<serial>     when it expires, in seconds since 1970; missing for those that 0.3.0 issued to clients
+
+Releases up to 0.2.0 end when they meet a setting, so the first one waits until every member says that it knows them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from urllib.parse import quote
+
+from kvserver import errors
+from kvserver.cluster.bootstrap.join_tokens import Verifier
+from kvserver.cluster.ca import CLIENTS_CA, MEMBERS_CA, PUBLIC, PemFiles, expiry_of, only, serial_of
+from kvserver.errors import Code, KvError
+from kvserver.node.core import leader_calls, log_records
+from kvserver.node.core.engine import Engine
+from kvserver.node.core.membership import Member
+from kvserver.node.service import outcome
+from kvserver.security.cert_directory import ISSUED, Listed
+from kvserver.security.revocation import lineage_of, revoked_serials
+from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
+
+SINCE, TOKEN, AUTHORITY, _ISSUED, _EXPIRES = "since", "token/", "authority/", "issued/", "expires/"
+
+FORMER_MEMBER = -1
+"""In the place of a member's id: the certificate is from before a restore, so no present member uses it."""
+
+UNRECORDED = (
+    "This cluster was restored: certificates issued after the last 'kvserver cert save' may be unknown to it, and stay "
+    "valid until they expire or the CAs are replaced"
+)
+
+
+def holder_of(kind: str, name: str) -> str:
+    """Return one word for one of the ``clients`` or ``members``."""
+    return f"{kind}/{quote(name, safe='@')}"
+
+
+def authority_settings(files: Mapping[str, str], member_id: int = 0) -> dict[str, str]:
+    """Return the settings for the files of authorities but their keys; what they issued gets ``member_id``."""
+    settings = {AUTHORITY + name: text for name, text in only(files, PUBLIC).items()}
+    for holder, serial, *expiry in filter(None, map(str.split, files.get(ISSUED, "").splitlines())):
+        settings[f"{_ISSUED}{int(serial, 16):x}"] = f"{holder} {member_id:x}"
+        if expiry:
+            settings[f"{_EXPIRES}{int(serial, 16):x}"] = str(int(expiry[0]))
+    return settings
+
+
+class TrustLedger:
+    """Reads and changes these settings on one member. What waits for the cluster raises ``KvError``."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the cluster has had a token, as far as this member has applied the log."""
+        return SINCE in self._engine.machine.membership.settings
+
+    def tokens(self) -> list[Verifier]:
+        """Return the tokens that count, the oldest first."""
+        return sorted(map(Verifier.decode, self._below(TOKEN).values()), key=lambda token: token.created)
+
+    def authorities(self) -> PemFiles:
+        """Return the public files of the authorities; none if the cluster signs nothing."""
+        return only(self._below(AUTHORITY), PUBLIC)
+
+    def issued(self) -> list[tuple[int, str, int]]:
+        """Return serial number, holder and member id of each certificate; the id is 0 where there is none."""
+        entries = ((serial, *text.split()) for serial, text in self._below(_ISSUED).items())
+        return [(int(serial, 16), holder, int(member_id, 16)) for serial, holder, member_id in entries]
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the list of issued certificates began with a saved one, which may have been out of date."""
+        return any(member_id == FORMER_MEMBER for _, _, member_id in self.issued())
+
+    def issued_text(self) -> str:
+        """Return the list of issued certificates as :func:`authority_settings` reads it."""
+        expiries = self._below(_EXPIRES)
+        lines = (f"{holder} {serial:x} {expiries.get(f'{serial:x}', '')}" for serial, holder, _ in self.issued())
+        return "".join(f"{line.rstrip()}\n" for line in lines)
+
+    def listed(self) -> list[Listed]:
+        """Return the CAs and every certificate that they are known to have issued."""
+        files, expiries = self.authorities(), self._below(_EXPIRES)
+        lists = only(files, (MEMBERS_REVOKED, CLIENTS_REVOKED)).values()
+        revoked = {lineage_of(serial) for text in lists for serial in revoked_serials(text.encode())}
+        authorities = [Listed(name.removesuffix(".crt"), expiry_of(files[name])) for name in (MEMBERS_CA, CLIENTS_CA)]
+        return authorities + [
+            Listed(holder, int(expiries.get(f"{serial:x}", 0)), lineage_of(serial) in revoked)
+            for serial, holder, _ in self.issued()
+        ]
+
+    async def catch_up(self) -> None:
+        """Return when this member knows all changes that were acknowledged before."""
+        await outcome(lambda _, done: self._engine.read(lambda error: done(error or b"")), b"")
+
+    async def note_issued(self, certificates: Iterable[str], holder: str, member_id: int = 0) -> None:
+        """Note whose certificates these are, unless that is known."""
+        entries: dict[str, str] = {}
+        for certificate in certificates:
+            serial = f"{serial_of(certificate):x}"
+            entries |= {_ISSUED + serial: f"{holder} {member_id:x}", _EXPIRES + serial: str(expiry_of(certificate))}
+        if any(name not in self._engine.machine.membership.settings for name in entries):
+            await self.change(entries)
+
+    async def begin(self, settings: Mapping[str, str | None]) -> None:
+        """Write the first settings, if nobody else has; all members have to know settings."""
+        await self._propose({SINCE: str(int(time.time())), **settings}, {SINCE: None})
+
+    async def change(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None = None) -> None:
+        """Change settings; the arguments are those of ``formats.encode_settings``."""
+        if self.has_begun:
+            await self._propose(changes, expected)
+            return
+        members = self._engine.machine.membership.members()
+        others = [member for member in members if member.member_id != self._engine.member_id]
+        if reasons := list(filter(None, await asyncio.gather(*map(self._why_not, others)))):
+            raise KvError(f"all members have to run this release first: {'; '.join(reasons)}", Code.FAILED_PRECONDITION)
+        await self.begin(changes)
+
+    async def _why_not(self, member: Member) -> str:
+        """Return why a member is not known to understand settings; empty if it is."""
+        try:
+            await outcome(partial(self._engine.transport.call, member.member_id, leader_calls.KNOWS_SETTINGS), b"")
+        except KvError as error:
+            reason = "runs an older one" if isinstance(error, errors.NotCapableError) else "does not answer"
+            return f"{member.name or member.peer_urls[0]} {reason}"
+        return ""
+
+    async def _propose(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None) -> None:
+        encoded = log_records.encode_settings(changes, expected)
+        await outcome(lambda raw, done: self._engine.propose(log_records.SETTINGS, raw, None, done), encoded)
+
+    def _below(self, prefix: str) -> dict[str, str]:
+        settings = self._engine.machine.membership.settings
+        return {name.removeprefix(prefix): text for name, text in settings.items() if name.startswith(prefix)}

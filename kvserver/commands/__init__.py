@@ -1,0 +1,1 @@
+"""Subcommands of ``kvserver`` and the helper processes that it starts."""

@@ -1,0 +1,167 @@
+"""The console beside a node or a cluster, in a process of its own, so that no page delays anything.
+
+The console is a client, and belongs to another package. It is found by the entry point ``kvserver.commands.console``,
+whose value is a module that Python can run with the argument ``console``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import os
+import re
+import socket
+import ssl
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kvserver import limits
+from kvserver.config import Config
+from kvserver.config.flag_parsing import address_of
+from kvserver.errors import StartupError
+from kvserver.security.credentials import Credentials
+from kvserver.security.tls_connection import TlsMachine
+from kvserver.system.bounded_input import read_file
+from kvserver.system.input_files import bounded_path
+from kvserver.system.processes import child_options, stop_process
+
+log = logging.getLogger("kvserver.console")
+
+GROUP = "kvserver.commands.console"
+
+
+class ConsoleProcess:
+    """The console's process.
+
+    Args:
+        endpoints: Where it reaches the members.
+        listen: Where it listens; at its usual address, or a free port if that is taken, when empty.
+        client: Variables with the files that clients need, as etcdctl takes them.
+        authorities: Certificates that vouch for the members, in PEM form, where no file has them all.
+        flags: Further flags of ``kvctl console``.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        listen: str = "",
+        client: Mapping[str, str] | None = None,
+        *,
+        authorities: bytes = b"",
+        flags: Sequence[str] = (),
+    ) -> None:
+        self._authorities = authorities
+        self._flags = ["--open=false", "--attached", *([f"--listen={listen}"] if listen else []), *flags]
+        others = {name: text for name, text in os.environ.items() if not name.startswith(("ETCDCTL_", "KVCTL_"))}
+        self._environment = {**others, **(client or {}), "ETCDCTL_ENDPOINTS": ",".join(endpoints)}
+        self._process: subprocess.Popen[bytes] | None = None
+
+    async def start(self) -> str | None:
+        """Start it; return its address, None when it cannot run. Its log says why, and the node goes on without it."""
+        from importlib.metadata import entry_points  # most nodes have no console, and start sooner without this
+
+        found = next(iter(entry_points(group=GROUP)), None)
+        if found is None:
+            log.error("the console is not installed: install the package of kvserver anew")
+            return None
+        with ExitStack() as stack:
+            if self._authorities:  # read before it tells its address
+                file = Path(stack.enter_context(TemporaryDirectory(prefix="kvserver-console-")), "authorities.pem")
+                await asyncio.to_thread(file.write_bytes, self._authorities)
+                self._environment["ETCDCTL_CACERT"] = str(file)
+            self._process = subprocess.Popen(  # noqa: ASYNC220  # a server's loop on Windows cannot start processes
+                (sys.executable, "-m", found.module, "console", *self._flags),
+                stdin=subprocess.PIPE,  # it ends with us, however we end
+                stdout=subprocess.PIPE,
+                **child_options(sys.executable, self._environment),
+            )
+            assert self._process.stdout is not None
+            address = re.search(rb"https?://\S+", await asyncio.to_thread(self._process.stdout.readline))
+        return None if address is None else address[0].decode()
+
+    async def stop(self) -> None:
+        """Stop it, if it runs."""
+        process, self._process = self._process, None
+        if process is not None:
+            await asyncio.to_thread(_end, process)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    with process:
+        stop_process(process, limits.DEVELOPMENT_STOP_SECONDS)
+
+
+def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
+    """Return the console of a node.
+
+    Where the node speaks TLS the console trusts the node's own certificate and the authorities that the node trusts,
+    and shows ``--client-cert-file``, or else the node's certificate. That certificate makes nobody a user: who opens
+    the console signs in. Beyond this machine it is served with the node's certificate, since passwords pass there.
+
+    Args:
+        config: The node's.
+        bound: Where it listens for clients.
+
+    Raises:
+        StartupError: the node would not let the console in; says what to do.
+    """
+    secure = [url for url in (*config.advertised_client_urls(bound), *bound) if address_of(url).secure]
+    if not secure:
+        return ConsoleProcess(bound, config.console_listen)
+    tls = config.client_tls
+    shown = (config.client_cert_file or tls.cert_file, config.client_key_file or tls.key_file)
+    files = dict.fromkeys((tls.cert_file, tls.trusted_ca_file, config.peer_tls.trusted_ca_file))
+    authorities = b"\n".join(read_file(name) for name in files if name)
+    local = [f"https://{host}:{address_of(url).port}" for url in secure for host in ("localhost", "127.0.0.1")]
+    context = ssl.create_default_context(cadata=authorities.decode("ascii", "replace"))
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    try:
+        with bounded_path(shown[0]) as cert, bounded_path(shown[1]) as key:
+            context.load_cert_chain(cert, key, password="")  # without one OpenSSL asks on the terminal
+    except OSError as error:
+        raise StartupError(
+            f"the console cannot show {shown[0]}: it and {shown[1]} have to be a certificate and its key, and the key "
+            f"must not be encrypted ({error.strerror})"
+        ) from error
+    node = Credentials(tls)
+    refusals = {url: _refusal(context, node, address_of(url).host) for url in (*secure, *local)}
+    endpoints = [url for url, refusal in refusals.items() if not refusal]
+    if not endpoints:
+        raise StartupError(
+            f"the console cannot connect to this node: {refusals[secure[0]]}. Give it a certificate of a client with "
+            "--client-cert-file and --client-key-file, or run 'kvctl console' with --cacert, --cert and --key"
+        )
+    flags = ["--sign-in"]
+    if not _is_local(config.console_listen):
+        flags += [f"--cert-file={tls.cert_file}", f"--key-file={tls.key_file}"]
+    client = {"ETCDCTL_CERT": shown[0], "ETCDCTL_KEY": shown[1]}
+    return ConsoleProcess(endpoints, config.console_listen, client, authorities=authorities, flags=flags)
+
+
+def _is_local(listen: str) -> bool:
+    """Return whether only this machine reaches an address to listen on."""
+    host = listen.rpartition(":")[0].strip("[]")
+    try:
+        return not listen or host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _refusal(context: ssl.SSLContext, credentials: Credentials, host: str) -> str:
+    """Return why the node with these credentials and the console would not agree on a connection, "" if they would."""
+    console = TlsMachine(context, server_side=False, server_name=host)
+    with credentials.accept(socket.socket()) as accepted:
+        node = accepted.machine
+        try:
+            agreed = False
+            while not agreed:
+                console.shake_hands(node.output())
+                agreed = node.shake_hands(console.output())
+        except ssl.SSLError as error:
+            return getattr(error, "verify_message", "") or error.reason or str(error)
+    return ""

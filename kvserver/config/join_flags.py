@@ -1,0 +1,88 @@
+"""The flags of ``--join``: the defaults that it changes, and what is refused beside it."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+
+from kvserver.config.flag_parsing import address_of, parse_url, parse_words
+from kvserver.config.options import Options
+from kvserver.errors import ConfigError
+
+CLIENT_PORT, PEER_PORT = 2379, 2380
+
+CLUSTER_FOLDER = "member/cluster"
+"""What ``kvserver.cluster`` keeps below the data directory; not there unless tokens are used."""
+
+_HOST_NAME = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}")
+
+
+def join_url(word: str) -> str:
+    """Return the peer URL that one address of ``--join`` stands for.
+
+    Raises:
+        ConfigError: it is no address.
+    """
+    place = word.removeprefix("https://").removeprefix("http://")
+    if ":" in place and _ip_of(place):
+        place = f"[{place}]"
+    if ":" not in place.rpartition("]")[2]:
+        place += f":{PEER_PORT}"
+    refusal = ConfigError(f"--join: expected HOST or HOST:PORT with commas between them, found {word!r}")
+    try:
+        address = address_of(parse_url(f"https://{place}"))
+    except ValueError:
+        raise refusal from None
+    if not (address.port and _is_host(address.host)):
+        raise refusal
+    return f"https://{place}"
+
+
+def listen_defaults(join: str, port: int) -> dict[str, str]:
+    """Return where to listen, by flag: with TLS on all addresses, unless the whole cluster is on this machine."""
+    hosts = {address_of(join_url(word)).host for word in parse_words(join)}
+    host = "127.0.0.1" if hosts <= {"127.0.0.1", "localhost"} else "[::1]" if hosts == {"::1"} else "0.0.0.0"
+    return {"listen-client-urls": f"https://{host}:{port}", "listen-peer-urls": f"https://{host}:{port + 1}"}
+
+
+def founders_expected(config: Options) -> int:
+    """Return how many machines found the cluster; 0 if these flags can only join one."""
+    hosts = [address_of(join_url(word)).host for word in config.join]
+    is_one_name = len(hosts) == 1 and hosts != ["localhost"] and not _ip_of(hosts[0])
+    return config.cluster_size or (0 if is_one_name or len(hosts) % 2 == 0 else len(hosts))
+
+
+def check(config: Options) -> None:
+    """Check the flags of joining against each other and against etcd's."""
+    if config.token_file.startswith("kvjoin1."):
+        raise ConfigError("--token-file takes the path of a file, not the token itself")
+    if not config.join:
+        if config.token_file or config.cluster_size:
+            raise ConfigError("--token-file and --cluster-size need --join with the addresses of the machines")
+        return
+    if len({join_url(word) for word in config.join}) < len(config.join):
+        raise ConfigError(f"--join={','.join(config.join)} names an address twice")
+    if not config.token_file:
+        raise ConfigError("--join needs --token-file; make the file once with: kvserver token create > join.token")
+    for name in ("initial_cluster", "initial_cluster_state", "initial_cluster_token"):
+        if getattr(config, name) != Options.__dataclass_fields__[name].default:
+            raise ConfigError(f"--join and --{name.replace('_', '-')} both say how to find the cluster: give one")
+    if config.cluster_size and config.cluster_size % 2 == 0:
+        raise ConfigError(f"--cluster-size={config.cluster_size}: expected an odd number, such as 3 or 5")
+    for url in (*config.listen_peer_urls, *config.initial_advertise_peer_urls):
+        if not address_of(url).port:
+            raise ConfigError(f"--join needs peer URLs with a fixed TCP port, found {url}")
+    for host in config.tls_san:
+        if not _is_host(host.removeprefix("*.")):
+            raise ConfigError(f"--tls-san: expected host names or IP addresses without a port, found {host!r}")
+
+
+def _is_host(text: str) -> bool:
+    return bool(_ip_of(text) or _HOST_NAME.fullmatch(text))
+
+
+def _ip_of(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(text)
+    except ValueError:
+        return None

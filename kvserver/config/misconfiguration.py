@@ -1,0 +1,78 @@
+"""Settings that name another place than the operator meant, and members that have their data there already.
+
+Releases up to 0.2.0 read ``data-dir: 0123`` in YAML as ``83``. And ``docker --env-file`` passes the quotation marks of
+``ETCD_DATA_DIR="/data"`` on, which gives a path below a folder named ``"``. Neither happens to a new member. One with
+files in such a place goes on with them: in the right place it would start empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from kvserver.config.flag_parsing import Given
+from kvserver.config.options import FLAGS
+from kvserver.errors import ConfigError
+
+_QUOTES = ('"', "'")
+_FOLDERS = ("data-dir", "wal-dir", "backup-dir")
+"""Those that the node makes; a wrong path of anything else is not found."""
+
+
+def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[str]) -> Given:
+    """Return the values, with the misread ones under which the member has files.
+
+    Args:
+        given: as they are written.
+        formerly: what releases up to 0.2.0 made of those that they read otherwise.
+        notices: gets what the operator should be told.
+
+    Raises:
+        ConfigError: a folder that holds nothing yet has quotation marks around its path.
+    """
+    found = dict(given)
+    for name, (text, where) in given.items():
+        if name not in FLAGS or FLAGS[name][1].refusal:
+            continue
+        others = [formerly[name]] if name in formerly else []
+        if not _in_use(given, name, text):
+            others += [f"{quote}{text}{quote}" for quote in _QUOTES]
+        if used := next((other for other in others if _in_use(given, name, other)), None):
+            found[name] = (used, where)
+            notices.append(
+                f"{where} is {text}, but was read as {used} before: going on with the files in "
+                f"{Path(_place(given, name, used)).absolute()}. Stop the member and move them to "
+                f"{_place(given, name, text)}"
+            )
+        elif name in formerly and name in ("name", "initial-cluster-token"):
+            notices.append(
+                f"{where} is {text}, which kvserver 0.2.0 reads as {formerly[name]}: put it in quotation marks"
+            )
+        elif len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES:
+            said = f"{where} is {text}: the quotation marks are part of the value, as docker --env-file passes them"
+            if _in_use(given, name, text):
+                place = Path(_place(given, name, text)).absolute()
+                said += f"; going on with the files in {place}. Stop the member, move them and remove the marks"
+            elif name in _FOLDERS:
+                raise ConfigError(f"{said}, and would be part of the folder's name; remove them")
+            notices.append(said)
+    return found
+
+
+def _place(given: Given, name: str, text: str) -> str:
+    """Return the path that a setting stands for with this value; empty if it stands for none."""
+    if name == "name":
+        return "" if given.get("data-dir", ("", ""))[0] else f"{text}.etcd"
+    return text if name.endswith(("-dir", "-file")) else ""
+
+
+def _in_use(given: Given, name: str, text: str) -> bool:
+    place = _place(given, name, text)
+    if not place:
+        return False
+    try:
+        if name in ("name", "data-dir"):
+            return Path(place, "member").is_dir()
+        return Path(place).is_file() or any(Path(place).glob("*"))
+    except OSError:  # what this process cannot look at, it cannot go on with; whoever opens the place says why
+        return False

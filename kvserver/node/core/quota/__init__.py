@@ -1,0 +1,1 @@
+"""The storage quota: accounting, admission control, the reserve, and compaction under space pressure."""

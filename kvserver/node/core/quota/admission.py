@@ -1,0 +1,184 @@
+"""Admission control: whether a write that may grow the store is proposed, has to wait, or is rejected.
+
+Under ``--space-policy=auto``, by the shares of the budget that the store would use after the write:
+
+=============================  =====================================================================================
+live data is above the budget  rejected
+history fills the rest         waits for compaction, for at most the request timeout
+live data is in the reserve    proposed as a reserve write, which is applied only if ``reserve`` admits it
+otherwise                      proposed
+=============================  =====================================================================================
+
+Under ``etcd`` a write is rejected if it exceeds the quota together with the history and the writes in flight.
+
+All of this happens before a write is proposed, so members may judge differently without diverging.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from kvserver import errors, limits
+from kvserver.errors import KvError
+from kvserver.node.core.quota.manager import SpaceManager
+from kvserver.node.core.transport import Done, Result
+
+_MEMORY_PER_BYTE_MAX = 50
+"""How many resident bytes one byte of a request can become: a grant of ten bytes makes a lease."""
+
+_STORED_PER_BYTE = 2
+"""What a byte in flight may become in the store: a record adds revisions, and memory holds its key twice."""
+
+
+@dataclass(slots=True)
+class Write:
+    """A write that may grow the store.
+
+    Attributes:
+        size: the bytes of its request.
+        keys: how many keys it creates at most.
+        propose: proposes it, as a reserve write if the first argument says so.
+        done: the completion.
+        share: how much of the budget live data may use after it.
+        since: the tick at which it arrived.
+    """
+
+    size: int
+    keys: int
+    propose: Callable[[bool, Done], None]
+    done: Done
+    share: float = 1.0
+    since: int = 0
+
+
+class Admission:
+    """The admission control of one member.
+
+    Args:
+        manager: knows the usage, compacts, and raises the alarm.
+        in_flight_bytes: returns the size of what is proposed and not applied yet.
+        timeout_ticks: how long a write may wait.
+
+    Attributes:
+        credit_bytes: what may be written without asking :meth:`submit`; the caller subtracts each write. Hot: the one
+            test of a write while there is room (benchmark ``put``).
+        waiting: the writes that wait for room, in order of arrival.
+    """
+
+    def __init__(self, manager: SpaceManager, in_flight_bytes: Callable[[], int], timeout_ticks: int) -> None:
+        self._manager = manager
+        self._in_flight_bytes = in_flight_bytes
+        self._timeout_ticks = timeout_ticks
+        self._ticks = 0
+        self._retries: list[Write] = []
+        self._waiting_bytes = 0
+        self._in_flight_keys = 0
+        """Of the writes that were proposed here. A tiny key takes far more memory than its bytes in flight show."""
+        self.credit_bytes = 0
+        self.waiting: deque[Write] = deque()
+
+    def submit(self, write: Write) -> None:
+        """Propose a write, reject it, or keep it until there is room."""
+        self.credit_bytes = 0
+        write.since = self._ticks
+        if len(self.waiting) + len(self._retries) >= limits.SPACE_WAITING_MAX:
+            write.done(errors.TooManyRequestsError())
+        elif self.waiting or not self._decide(write):
+            bytes_max = self._manager.budget.memory_bytes // 2 or limits.RAFT_UNCOMMITTED_BYTES_MAX
+            if self._waiting_bytes >= bytes_max and write.size > limits.RESERVE_SMALL_BYTES:
+                write.done(errors.TooManyRequestsError())
+            else:
+                self._waiting_bytes += write.size
+                self.waiting.append(write)
+
+    def advance(self) -> None:
+        """Decide on the waiting writes, as far as that is possible now."""
+        while self.waiting:
+            write = self.waiting.popleft()
+            if not self._decide(write):
+                self.waiting.appendleft(write)
+                self.credit_bytes = 0
+                return
+            self._waiting_bytes -= write.size
+
+    def tick(self) -> None:
+        """Let one tick pass."""
+        self._ticks += 1
+        self.credit_bytes = 0  # other members write too
+        self._waiting_bytes += sum(write.size for write in self._retries)
+        self.waiting.extendleft(reversed(self._retries))
+        self._retries.clear()
+        self.advance()
+
+    def fail(self, error: KvError) -> None:
+        """End all writes that wait."""
+        writes = [*self._retries, *self.waiting]
+        self._waiting_bytes -= sum(write.size for write in self.waiting)
+        self._retries.clear()
+        self.waiting.clear()
+        for write in writes:
+            write.done(error)
+
+    def _decide(self, write: Write) -> bool:
+        """Propose or reject a write; return False if it has to wait."""
+        manager = self._manager
+        in_flight = self._in_flight_bytes() * (_STORED_PER_BYTE if manager.is_auto else 1)
+        alone = manager.usage(write.size, write.keys)
+        together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
+        fits = alone.live <= write.share
+        if fits and together.total > 1 and (manager.can_shrink or (in_flight and manager.is_auto)):
+            if not self._is_overdue(write):
+                if alone.total > 1:
+                    manager.relieve(urgent=True)
+                return False
+            if alone.total <= 1 and manager.is_auto:  # the writes in flight are stuck; the store is not full
+                write.done(errors.TooManyRequestsError())
+            else:
+                self._reject(write)
+        elif not (fits if manager.is_auto else together.total <= 1):
+            self._reject(write)
+        elif manager.has_reserve and together.live > manager.growth_share:
+            self._propose(write, True, partial(self._applied, write, alone.live <= manager.growth_share))
+        else:
+            self.credit_bytes = self._credit(min(manager.growth_share - together.live, 1 - together.total))
+            self._propose(write, False, write.done)
+        return True
+
+    def _propose(self, write: Write, is_reserve: bool, done: Done) -> None:
+        def ended(result: Result) -> None:
+            self._in_flight_keys -= write.keys
+            done(result)
+
+        self._in_flight_keys += write.keys
+        write.propose(is_reserve, ended)
+
+    def _credit(self, room: float) -> int:
+        """Return the bytes that certainly fit into a share of the budget, with room to spare for the other members."""
+        quota, memory = self._manager.budget
+        size = min(quota, memory // _MEMORY_PER_BYTE_MAX) if memory else quota
+        return int(size * min(room / 8, 0.01))
+
+    def _applied(self, write: Write, may_fit: bool, result: Result) -> None:
+        """Handle the result of a reserve write.
+
+        Args:
+            write: the write.
+            may_fit: whether only other writes in flight made it one. They may not have grown the store after all.
+            result: its result; a rejected write had no effect.
+        """
+        if not isinstance(result, errors.NoSpaceError):
+            write.done(result)
+        elif may_fit and not self._is_overdue(write):
+            self._retries.append(write)
+        else:
+            self._reject(write)
+
+    def _is_overdue(self, write: Write) -> bool:
+        return self._ticks - write.since >= self._timeout_ticks
+
+    def _reject(self, write: Write) -> None:
+        self._manager.note_rejection(write.size)
+        write.done(errors.NoSpaceError())

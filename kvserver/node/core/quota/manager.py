@@ -1,0 +1,222 @@
+"""What a member proposes to keep the store within its budget (``--space-policy``).
+
+Under ``etcd`` a member raises NOSPACE when the store exceeds its quota, and the alarm stays until it is disarmed.
+
+Under ``auto`` every member publishes its budget, and the smallest one counts. The leader compacts the oldest history
+when space is short. A member that rejects a write raises an alarm that only reports this, and the leader clears it
+when there is room again. Which writes are rejected is decided by ``admission`` and ``reserve``.
+"""
+
+from __future__ import annotations
+
+import logging
+from math import ceil
+
+from kvserver import limits
+from kvserver.errors import KvError
+from kvserver.node.core import log_records
+from kvserver.node.core.cluster_version import knows_format_4
+from kvserver.node.core.quota import accounting
+from kvserver.node.core.quota.accounting import Budget, Usage
+from kvserver.node.core.settings import EngineSettings
+from kvserver.node.core.state_machine import StateMachine
+from kvserver.node.core.transport import Done, Propose, Result
+from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest
+
+log = logging.getLogger(__name__)
+
+
+_STEP_MIN = 0.1
+"""The smallest part of the kept revisions that one compaction drops, so that few of them relieve the pressure."""
+
+
+class SpaceManager:
+    """The space policy of one member.
+
+    Args:
+        machine: the state.
+        member_id: this member.
+        settings: the policy, the quota and the memory.
+        propose: proposes what any member may propose.
+        propose_duty: proposes what only the leader may propose.
+
+    Attributes:
+        is_auto: whether the policy is ``auto``.
+        rejections: writes that this member rejected for lack of space.
+        compactions: compactions that this member caused for lack of space.
+    """
+
+    def __init__(
+        self, machine: StateMachine, member_id: int, settings: EngineSettings, propose: Propose, propose_duty: Propose
+    ) -> None:
+        self._machine = machine
+        self._member_id = member_id
+        self._compacts = settings.compacts_under_pressure
+        self._propose = propose
+        self._propose_duty = propose_duty
+        self.is_auto = settings.space_policy == "auto"
+        self._own = Budget(settings.quota_bytes, accounting.store_share(settings.memory_bytes) if self.is_auto else 0)
+        self._in_flight: set[bytes] = set()
+        """The kinds of which a proposal is in flight."""
+        self._is_relieving = False
+        """Whether compaction under pressure has begun and not reached its goal."""
+        self._rejections_seen = 0
+        self._rejected_at = 0.0
+        self.rejections = 0
+        self.compactions = 0
+
+    # -- usage ----------------------------------------------------------------------------------------------------
+
+    @property
+    def budget(self) -> Budget:
+        """The budget that counts: under ``auto`` the smallest of all members."""
+        return accounting.smallest([self._own, *self._machine.space.budgets.values()]) if self.is_auto else self._own
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether the policy is ``auto``, and all members understand its entries."""
+        return self.is_auto and knows_format_4(self._machine.membership.cluster_version)
+
+    @property
+    def growth_share(self) -> float:
+        """The share of the budget that live data may grow to; less while the alarm is raised, so it does not flap."""
+        return limits.SPACE_RESUME_SHARE if self._machine.space.alarm_member else limits.SPACE_GROWTH_SHARE
+
+    @property
+    def is_removing(self) -> bool:
+        """Whether compacted history is still being removed, so that the store looks larger than it is."""
+        store = self._machine.store
+        return store.removed_revision < store.compact_revision
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether waiting makes room: history is being removed, or there is some that may be compacted."""
+        store = self._machine.store
+        return self.is_removing or (self._compacts and store.revision > max(store.compact_revision, 1))
+
+    def usages(self, more_bytes: int = 0, more_keys: int = 0) -> list[Usage]:
+        """Return the usage of the quota, and of the memory budget if there is one, after some more data."""
+        leases = len(self._machine.lessor) if self.is_auto else 0
+        return accounting.measure(self._machine.store, leases, self.budget, more_bytes, more_keys)
+
+    def usage(self, more_bytes: int = 0, more_keys: int = 0) -> Usage:
+        """Return the highest usage; history counts as live data where nothing will drop it."""
+        usages = self.usages(more_bytes, more_keys)
+        total = max(usage.total for usage in usages)
+        return Usage(max(usage.live for usage in usages) if self._compacts or self.is_removing else total, total)
+
+    # -- proposals ------------------------------------------------------------------------------------------------
+
+    def tick(self, *, leads: bool) -> None:
+        """Propose what is due. Only for a member that has caught up: an old state says nothing about today."""
+        self._publish_budget()
+        if not self.is_auto and self.usage().live > 1 and not self.is_removing:
+            self._raise_lasting_alarm(
+                f"the store's {self._machine.store.size_bytes} bytes exceed --quota-backend-bytes"
+            )
+        if leads:
+            self.relieve(urgent=False)
+            self._update_alarm()
+        else:
+            self._is_relieving = False
+
+    def note_rejection(self, size: int) -> None:
+        """Count a write that was rejected for lack of space, and raise the alarm."""
+        self.rejections += 1
+        if not self.is_auto:
+            quota = self._own.quota_bytes
+            self._raise_lasting_alarm(f"a write of {size} bytes does not fit into --quota-backend-bytes={quota}")
+        else:
+            self._raise_alarm()
+
+    def relieve(self, *, urgent: bool) -> None:
+        """Compact the oldest history if space is short.
+
+        How much a revision weighs is not known. So each compaction assumes that all weigh the same, and another one
+        follows if that was too little.
+
+        Args:
+            urgent: whether a write waits for room; then any member may propose it.
+        """
+        if log_records.COMPACT in self._in_flight or self.is_removing or self._machine.corrupt:
+            return
+        usages = self.usages()
+        part = max(map(accounting.excess, usages))
+        begins = not self._is_relieving and (urgent or any(map(accounting.is_under_pressure, usages)))
+        self._is_relieving = (self._is_relieving or begins) and self.can_shrink and (urgent or part > 0)
+        if not self._is_relieving:
+            return
+        store = self._machine.store
+        oldest = max(store.compact_revision, 1)
+        revision = oldest + ceil((store.revision - oldest) * max(part, _STEP_MIN))
+        used = max(usage.total for usage in usages)
+
+        def compacted(result: Result) -> None:
+            if not isinstance(result, KvError):
+                self.compactions += 1
+                log.info("compacted to revision %d to make room: %.0f %% of the budget was used", revision, 100 * used)
+
+        request = CompactionRequest(revision=revision)
+        self._propose_once(log_records.COMPACT, request.SerializeToString(), request, compacted)
+
+    def _publish_budget(self) -> None:
+        published = self._machine.space.budgets.get(self._member_id)
+        if published != self._own and (self.has_reserve or published is not None):
+            self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *self._own))
+
+    def _update_alarm(self) -> None:
+        """As the leader, raise the alarm of a full store, and clear it once there is room and rejections have ended."""
+        machine = self._machine
+        rejections = self.rejections + machine.reserve_rejections
+        if not machine.space.alarm_member or rejections != self._rejections_seen:
+            self._rejections_seen, self._rejected_at = rejections, machine.now
+        if self.has_reserve and self.usage().live > self.growth_share:
+            self._raise_alarm()
+        elif machine.now - self._rejected_at >= limits.SPACE_ALARM_QUIET_SECONDS:
+            self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(0), done=_log_cleared, is_duty=True)
+
+    def _raise_alarm(self) -> None:
+        if self.has_reserve and not self._machine.space.alarm_member and log_records.SPACE_ALARM not in self._in_flight:
+            log.warning(
+                "the store is full: writes that grow it are rejected until data is deleted or the budget is raised; %s",
+                self._described(),
+            )
+            self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(self._member_id))
+
+    def _described(self) -> str:
+        """Return which limit is reached, for the log."""
+        quota, *memory = (usage.live if self._compacts else usage.total for usage in self.usages())
+        budget = self.budget
+        if memory and memory[0] > quota:
+            limit = f"{budget.memory_bytes} bytes that the smallest --memory-budget-bytes leaves the store"
+        else:
+            limit = f"smallest --quota-backend-bytes, {budget.quota_bytes}"
+        what = "live data takes" if self._compacts else "with --auto-compaction-retention=0, data and history take"
+        return f"{what} {max([quota, *memory]):.0%} of the {limit}"
+
+    def _raise_lasting_alarm(self, reason: str) -> None:
+        """Raise etcd's NOSPACE, which stops all growth until it is disarmed."""
+        if not self._machine.no_space and log_records.ALARM not in self._in_flight:
+            log.warning("no space: %s", reason)
+            request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._member_id, alarm=NOSPACE)
+            self._propose_once(log_records.ALARM, request.SerializeToString(), request)
+
+    def _propose_once(
+        self, kind: bytes, raw: bytes, request: object = None, done: Done | None = None, *, is_duty: bool = False
+    ) -> None:
+        """Propose an entry unless one of its kind is in flight. If it fails, a later tick finds it due again."""
+        if kind in self._in_flight:
+            return
+
+        def ended(result: Result) -> None:
+            self._in_flight.remove(kind)
+            if done is not None:
+                done(result)
+
+        self._in_flight.add(kind)
+        (self._propose_duty if is_duty else self._propose)(self._machine.as_cluster(kind), raw, request, ended)
+
+
+def _log_cleared(result: Result) -> None:
+    if not isinstance(result, KvError):
+        log.info("the store has room again: the NOSPACE alarm is cleared")

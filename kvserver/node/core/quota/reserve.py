@@ -1,0 +1,101 @@
+"""Which writes may use the reserve: the last part of the budget, which keeps applications alive on a full store.
+
+Admitted are:
+
+- small keys on a lease that holds little (locks, registrations, claims), so not the messages of a topic; each may
+  bring a tiny permanent key along, as a claim does with its count of attempts;
+- small updates of existing keys (offsets, a guarded status), and larger ones that do not grow the value;
+- txns that delete something, and add at most a little more than that (acknowledgements, trims, dead letters).
+
+This is an apply rule. It reads only live keys, leases and published budgets, which are equal on all members, so a
+change to the rule or to its limits needs a new kind of log entry.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator, Iterable
+from contextlib import closing
+
+from kvserver import errors, limits
+from kvserver.lease import Lessor
+from kvserver.mvcc import Store
+from kvserver.mvcc.records import decode, key_of
+from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation
+from kvserver.node.core.quota.accounting import Budget
+from kvserver.proto.conventions import exclusive_end
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest
+
+_KEY_OVERHEAD_BYTES = 200
+"""What a key counts for beside its bytes, so that many tiny keys are not free."""
+
+_COMPANION_VALUE_BYTES = 128
+"""The value of the permanent key that may come with a leased one."""
+
+
+def check_slices(
+    store: Store, lessor: Lessor, budget: Budget, operations: Iterable[Operation]
+) -> Generator[None, None, None]:
+    """Check that the operations of a write may use the reserve, a slice a step.
+
+    Args:
+        store: as it is before the write; nothing may be written between the steps.
+        lessor: the leases.
+        budget: the smallest published one.
+        operations: those that the write would run.
+
+    Raises:
+        NoSpaceError: they may not.
+    """
+    allowance = _lease_allowance(budget)
+    attached: Counter[int] = Counter()
+    deletes: list[DeleteRangeRequest] = []
+    added = permanent = 0
+    for number, request in enumerate(operations, 1):
+        if number % SLICE_OPERATIONS == 0:
+            yield
+        if isinstance(request, DeleteRangeRequest):
+            deletes.append(request)
+        elif isinstance(request, PutRequest) and not request.ignore_value:
+            size = len(request.key) + len(request.value)
+            is_small = size <= limits.RESERVE_SMALL_BYTES
+            current = store.get(request.key)
+            if current is not None:
+                added += 0 if is_small else len(request.value) - len(decode(current).value)
+                continue
+            size += _KEY_OVERHEAD_BYTES
+            if not request.lease:
+                permanent += size
+                continue
+            attached[request.lease] += 1
+            if is_small and (lessor.key_count(request.lease) + attached[request.lease]) * size <= allowance:
+                permanent -= len(request.key) + _KEY_OVERHEAD_BYTES + _COMPANION_VALUE_BYTES
+            else:
+                added += size
+    added += max(permanent, 0)
+    if added > 0 and not (yield from _frees(store, deletes, added - limits.RESERVE_SMALL_BYTES)):
+        raise errors.NoSpaceError
+
+
+def _lease_allowance(budget: Budget) -> int:
+    """Return how much one lease may hold for its keys to be admitted: a sixteenth of the reserve, within bounds."""
+    share = min(filter(None, budget), default=0) // 160
+    return min(max(share, limits.RESERVE_LEASE_BYTES_MIN), limits.RESERVE_LEASE_BYTES_MAX)
+
+
+def _frees(store: Store, deletes: list[DeleteRangeRequest], wanted_bytes: int) -> Generator[None, None, bool]:
+    """Return whether the deletes remove at least one key, and at least so many bytes."""
+    seen: set[bytes] = set()
+    for request in deletes:
+        end = exclusive_end(request.key, request.range_end)
+        with closing(store.record_slices(request.key, end, store.revision)) as slices:
+            for records in slices:
+                for record in records:
+                    key = key_of(record)
+                    if key not in seen:
+                        seen.add(key)
+                        wanted_bytes -= len(record) + _KEY_OVERHEAD_BYTES
+                if seen and wanted_bytes <= 0:
+                    return True
+                yield
+    return False

@@ -1,0 +1,241 @@
+"""Scheduled backups: every so often the member's state goes to a file, is read back and checked, and the oldest go.
+
+A backup gets its name when it is whole, on disk, and was read back from there with the checksum it should have. Only
+then is an old one removed, so a disk that is full or fails never costs a good backup.
+
+Names are ``<member>-<time>-<owner>-<number>.db``. Members of two clusters may have one name and the same ids, and a
+clock may have been wrong. So the owner, which is drawn for each data directory, says whose a file is, and the number
+which one is older. All other files are left alone, also those of releases up to 0.2.0, which name no owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import re
+import tempfile
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from kvserver.bbolt.contents import Contents
+from kvserver.bbolt.pages import DatabaseError
+from kvserver.errors import ConfigError, KvError
+from kvserver.limits import BACKUP_RETRY_SECONDS
+from kvserver.metrics import Value
+from kvserver.storage import OsFileSystem
+
+log = logging.getLogger("kvserver.backups")
+
+TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+PART_SUFFIX = ".part"
+
+Snapshot = Callable[[], AsyncGenerator[tuple[bytes, int], None]]
+"""Takes a snapshot; yields its pieces, each with what is still to come."""
+
+_LASTING = (errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENOENT)
+"""Errors of a folder that is set up wrongly. A full or failing disk for backups must not keep a member from serving."""
+
+
+def check_directory(directory: Path) -> None:
+    """Make the folder if it is missing, and try to make a file in it.
+
+    Raises:
+        ConfigError: no backup could ever be written there.
+    """
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        said = f"--backup-dir={directory} cannot be written: {(error.strerror or str(error)).lower()}"
+        if error.errno in _LASTING:
+            raise ConfigError(
+                f"{said}; make it a folder of the user who runs the node, and under systemd print the unit anew: "
+                f"'kvserver systemd-unit --backup-dir={directory.absolute()}'"
+            ) from error
+        log.error("%s", said)
+
+
+class _Backup(NamedTuple):
+    number: int
+    stamp: str
+    path: Path
+
+
+class Backups:
+    """The backups of one member.
+
+    Args:
+        directory: where they go; made if missing.
+        name: the member's, which their names begin with.
+        owner: hexadecimal digits that no other member has.
+        interval_seconds: from one to the next.
+        keep: how many stay.
+        snapshot: takes one.
+        now: seconds since 1970; another one in tests.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        name: str,
+        *,
+        owner: str,
+        interval_seconds: float,
+        keep: int,
+        snapshot: Snapshot,
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        self._directory = directory
+        self._prefix = re.sub(r"[^\w.-]", "_", name)
+        self._owner = owner
+        self._pattern = re.compile(rf".*-(\d{{8}}T\d{{6}}Z)-{owner}-(\d+)\.db")
+        self._interval_seconds = interval_seconds
+        self._keep = keep
+        self._snapshot = snapshot
+        self._now = now
+        self._last_good = 0.0
+        self._last_bytes = 0
+        self._last_seconds = 0.0
+        self._made = 0
+        self._failed = 0
+
+    def samples(self) -> Mapping[str, Value]:
+        """Return the metrics."""
+        return {
+            "kvserver_backup_last_success_timestamp_seconds": self._last_good,
+            "kvserver_backup_size_bytes": self._last_bytes,
+            "kvserver_backup_duration_seconds": self._last_seconds,
+            "kvserver_backups_total": {("ok",): self._made, ("failed",): self._failed},
+        }
+
+    async def run(self) -> None:
+        """Make a backup whenever one is due, until cancelled; the first at once, unless there is a recent one."""
+        with suppress(OSError):  # the first backup tells
+            await asyncio.to_thread(self._take_stock)
+        while True:
+            due = self._last_good + self._interval_seconds
+            await asyncio.sleep(min(max(0.0, due - self._now()), self._interval_seconds))
+            if not await self.make():
+                await asyncio.sleep(min(BACKUP_RETRY_SECONDS, self._interval_seconds))
+
+    async def make(self) -> bool:
+        """Make a backup; return whether that went well. What went wrong is in the log."""
+        began = self._now()
+        stamp = datetime.fromtimestamp(began, UTC).strftime(TIME_FORMAT)
+        path = self._directory
+        try:
+            earlier = await asyncio.to_thread(self._prepare)
+            path /= f"{self._prefix}-{stamp}-{self._owner}-{earlier[-1].number + 1 if earlier else 1}.db"
+            size = await self._write(path)
+        except Exception as error:
+            self._failed += 1
+            space = "; free some space" if isinstance(error, OSError) and error.errno == errno.ENOSPC else ""
+            expected = isinstance(error, KvError | OSError | DatabaseError)
+            log.error("could not make the backup %s: %s%s", path, error, space, exc_info=None if expected else error)
+            return False
+        removed = await asyncio.to_thread(_remove, earlier[: max(0, len(earlier) + 1 - self._keep)])
+        self._made += 1
+        self._last_good, self._last_bytes, self._last_seconds = began, size, self._now() - began
+        log.info("made and checked the backup %s", path, extra={"bytes": size, "removed": removed})
+        return True
+
+    async def _write(self, path: Path) -> int:
+        part = path.with_name(path.name + PART_SUFFIX)
+        file = await asyncio.to_thread(_create, part)
+        try:
+            try:
+                digest = b""
+                async with aclosing(self._snapshot()) as pieces:
+                    async for digest, _ in pieces:
+                        await asyncio.to_thread(file.write, digest)
+                await asyncio.to_thread(_sync, file)
+            finally:
+                await asyncio.to_thread(file.close)
+            size = await asyncio.to_thread(_check, part, digest)
+            await asyncio.to_thread(_publish, part, path)
+        except BaseException:
+            part.unlink(missing_ok=True)
+            raise
+        return size
+
+    def _take_stock(self) -> None:
+        """Find out when the last backup was made, and tell of files that will never be removed."""
+        if own := self._existing():
+            with suppress(ValueError):  # a name with no real time is as good as one from the future: a backup is due
+                taken = datetime.strptime(own[-1].stamp, TIME_FORMAT).replace(tzinfo=UTC).timestamp()
+                self._last_good = taken if taken <= self._now() else 0.0
+        named = self._directory.glob(f"{self._prefix}-????????T??????Z*.db")
+        if others := sorted(set(named) - {backup.path for backup in own}):
+            log.warning(
+                "%d backups with this member's name, such as %s, are of another data directory or an earlier release: "
+                "they stay until somebody removes them",
+                len(others),
+                others[0],
+            )
+
+    def _prepare(self) -> list[_Backup]:
+        """Remove what this member left unfinished when it was killed; return its backups, oldest first."""
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in self._directory.glob(f"*{PART_SUFFIX}"):
+            if self._pattern.fullmatch(path.stem):
+                path.unlink()
+        return self._existing()
+
+    def _existing(self) -> list[_Backup]:
+        matches = ((self._pattern.fullmatch(path.name), path) for path in self._directory.iterdir())
+        return sorted(_Backup(int(match[2]), match[1], path) for match, path in matches if match)
+
+
+def _create(part: Path) -> BinaryIO:
+    # Readable by its owner alone: it holds everything.
+    return open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+
+def _publish(part: Path, path: Path) -> None:
+    """Give a backup its name, durably: a power loss must not keep the removal of an old one and lose this."""
+    part.rename(path)
+    try:
+        OsFileSystem().fsync_dir(str(path.parent))
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # some network file systems cannot
+            raise
+
+
+def _remove(backups: list[_Backup]) -> list[str]:
+    """Return the names of those that could be removed; one too many does not make the new backup a failure."""
+    removed = []
+    for backup in backups:
+        try:
+            backup.path.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("could not remove the old backup %s: %s", backup.path, error)
+        else:
+            removed.append(backup.path.name)
+    return removed
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+    # What is read back is to come from the disk.
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _check(path: Path, digest: bytes) -> int:
+    """Read a backup as a restore begins to; return its size.
+
+    Raises:
+        DatabaseError: it is not what was written.
+    """
+    with path.open("rb", buffering=0) as file:
+        contents = Contents(file, str(path))
+        if contents.database.digest() != digest:
+            raise DatabaseError(f"{path}: damaged: another checksum than that of what was written")
+    return path.stat().st_size

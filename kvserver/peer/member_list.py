@@ -1,0 +1,42 @@
+"""Asks the members of a running cluster who belongs to it: the question of a member that has no log yet."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from kvserver.node.start.bootstrap import ClusterView, decode_view
+from kvserver.peer.dial import UnreachableError, ask
+from kvserver.peer.identity import CLUSTER_HEADER
+from kvserver.security.credentials import Credentials
+
+log = logging.getLogger("kvserver.peer.survey")
+
+
+async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Credentials) -> ClusterView | None:
+    """Ask all URLs at once; return what the first one says that knows a cluster, None if none does in time."""
+    if not urls:
+        return None
+    tasks = [asyncio.create_task(_fetch(url, credentials)) for url in urls]
+    try:
+        for answer in asyncio.as_completed(tasks, timeout=seconds_max):
+            view = await answer
+            if view is not None:
+                return view
+    except TimeoutError:
+        log.info("no member answered within %g s who belongs to the cluster", seconds_max)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    return None
+
+
+async def _fetch(url: str, credentials: Credentials) -> ClusterView | None:
+    try:
+        answer = await ask(url, "/members", {}, credentials)
+        return decode_view(answer.body, answer.headers.get(CLUSTER_HEADER, ""))
+    except (UnreachableError, ValueError) as error:
+        log.info("%s does not say who belongs to the cluster: %s", url, error)
+        return None

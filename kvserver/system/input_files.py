@@ -1,0 +1,38 @@
+"""Checked input as a file, for what opens files itself: OpenSSL and child processes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import BinaryIO
+
+from kvserver.system.bounded_input import read_file
+
+
+@contextmanager
+def bounded_path(path: str) -> Iterator[str]:
+    """Yield a path with the same content, checked for its size: for OpenSSL, which opens files itself."""
+    data = read_file(path)
+    if os.path.isfile(path):
+        yield path
+        return
+    with anonymous_file(data) as copy:  # a pipe can be read only once
+        yield f"/dev/fd/{copy.fileno()}"
+
+
+@contextmanager
+def anonymous_file(data: bytes) -> Iterator[BinaryIO]:
+    """Yield a file without a name that holds the data, in memory where the system can."""
+    file: BinaryIO
+    if hasattr(os, "memfd_create"):
+        file = open(os.memfd_create("input"), "w+b")  # noqa: SIM115
+    else:
+        import tempfile
+
+        file = tempfile.TemporaryFile()  # noqa: SIM115
+    with file:
+        file.write(data)
+        file.flush()
+        file.seek(0)
+        yield file

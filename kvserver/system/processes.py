@@ -1,0 +1,109 @@
+"""How our own processes are started, run their loop and are stopped, alike on POSIX systems and on Windows.
+
+Windows has no SIGTERM between processes, and Ctrl-Break reaches only those that share a console. So a process that
+calls :func:`on_stop_signals` there keeps an event named after its id, and :func:`terminate` sets that event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import ExitStack, closing
+from typing import Any, TypeVar
+
+if sys.platform == "win32":
+    from kvserver.system import windows
+
+T = TypeVar("T")
+
+_STOP_EVENT = "Local\\kvserver-stop-{pid}"
+_STOP_POLL_SECONDS = 0.05
+
+
+def run_server_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Return what ``asyncio.run`` does, on a loop that has ``add_reader``, which the default one of Windows lacks."""
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop if sys.platform == "win32" else None) as runner:
+        return runner.run(main)
+
+
+def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool = False) -> Callable[[], None]:
+    """Have the running loop call ``stop`` for SIGINT, SIGTERM and Ctrl-Break; only in the main thread.
+
+    With ``sigquit`` also for SIGQUIT, the stop signal of container images such as nginx and php-fpm.
+
+    Returns:
+        A function that gives the signals back, as the end of the loop does too.
+    """
+    loop = asyncio.get_running_loop()
+    taken = ExitStack()
+    if sys.platform == "win32":
+        asked = taken.enter_context(closing(windows.NamedEvent(_STOP_EVENT.format(pid=os.getpid()))))
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK):
+            before = signal.signal(number, lambda value, _: loop.call_soon_threadsafe(stop, signal.Signals(value)))
+            taken.callback(signal.signal, number, before)
+
+        async def poll() -> None:
+            while True:  # neither the event nor a signal ends a wait in select()
+                await asyncio.sleep(_STOP_POLL_SECONDS)
+                if asked.take():
+                    loop.call_soon(stop, signal.SIGTERM)
+
+        polling = loop.create_task(poll())
+        polling.add_done_callback(lambda _: taken.close())
+        taken.callback(polling.cancel)
+    else:
+        for number in (signal.SIGINT, signal.SIGTERM, *([signal.SIGQUIT] if sigquit else [])):
+            loop.add_signal_handler(number, stop, number)
+            taken.callback(loop.remove_signal_handler, number)
+    return taken.close
+
+
+def child_options(program: str, environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
+    """Return the arguments of ``Popen`` for a child that Ctrl-C does not reach, since its parent stops it in order.
+
+    Args:
+        program: the first word of its command line.
+        environment: its variables.
+    """
+    options: dict[str, Any] = {"env": dict(environment)}
+    if sys.platform == "win32":
+        options["creationflags"] = subprocess.CREATE_NEW_PROCESS_GROUP
+        if program == sys.executable and sys.prefix != sys.base_prefix:
+            options["executable"] = windows.real_python()  # whose id is needed to stop or pause it
+            options["env"]["__PYVENV_LAUNCHER__"] = program
+    else:
+        options["start_new_session"] = True
+    return options
+
+
+def terminate(process: subprocess.Popen[Any] | asyncio.subprocess.Process) -> None:
+    """Ask a child to stop, as SIGTERM does: one that does not listen for that ends at once."""
+    if sys.platform == "win32":
+        try:
+            windows.set_event(_STOP_EVENT.format(pid=process.pid))
+        except FileNotFoundError:
+            process.terminate()
+    else:
+        process.terminate()
+
+
+def stop_process(process: subprocess.Popen[Any], seconds_max: float) -> None:
+    """Ask a child to stop, kill it if that takes too long, and return when it has ended."""
+    terminate(process)
+    try:
+        process.wait(seconds_max)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def set_paused(pid: int, paused: bool) -> None:
+    """Keep a process from running, or let it go on."""
+    if sys.platform == "win32":
+        windows.set_suspended(pid, paused)
+    else:
+        os.kill(pid, signal.SIGSTOP if paused else signal.SIGCONT)

@@ -1,0 +1,470 @@
+"""The answering half of the server role: ``respond`` and ``fail`` for unary calls, an object for each streaming call.
+
+A plain unary call has no object of its own: :meth:`AnsweringConnection.respond` finds its route in ``_streams`` and
+packs the whole answer in one step. What the entries of ``_streams`` mean is told in
+:mod:`~kvserver.wire.server_connection`, the half that reads requests. Calls and their connection are one machine, so
+they use each other's underscored names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum
+from itertools import groupby
+
+from kvserver.errors import Code, KvError
+from kvserver.wire import frames
+from kvserver.wire.errors import UsageError
+from kvserver.wire.frames import ErrorCode
+from kvserver.wire.handlers import StreamHandler
+from kvserver.wire.http2_connection import Machine, OutStream
+from kvserver.wire.limits import WireLimits
+from kvserver.wire.messages import PREFIX, MessageAssembler, frame_message
+from kvserver.wire.request_headers import RoutedHead
+from kvserver.wire.response_encoding import (
+    INITIAL,
+    INITIAL_HEAD,
+    TRAILERS_HEAD,
+    TRAILERS_OK,
+    Pack,
+    initial_frame,
+    make_answer_shape,
+    pack_answer_end,
+    pack_answer_start,
+    pack_message_start,
+    trailer_block,
+)
+from kvserver.wire.routes import Route
+
+_answer_shapes: dict[int, Pack] = {}
+"""By message length: packs a whole unary answer in one call. Filled as needed for short messages.
+
+It is defined here because Python 3.11 calls methods of imported names more slowly, which costs 2 % of a small call.
+"""
+_ANSWER_SHAPE_BYTES_MAX = 1024
+
+_TABLE_BYTES_DEFAULT = 4096
+_TABLE_EMPTY = b"\x20"
+"""The size update that says: the table is empty from now on."""
+
+
+class _TableNews(Enum):
+    """Whether the client still has to be told that the compression table of answers got smaller."""
+
+    DUE = 1
+    TOLD = 2
+
+
+class UnaryCall(OutStream):
+    """A unary call off the hot path."""
+
+    __slots__ = ("answered", "assembler", "head", "message", "recv_window", "route")
+
+    def __init__(self, conn: AnsweringConnection, stream_id: int, route: Route, head: RoutedHead | None) -> None:
+        super().__init__(stream_id, conn._peer_window)
+        self.route = route
+        self.head = head
+        self.assembler: MessageAssembler | None = None  # present while the request is being received
+        self.message: bytes | None = None
+        self.recv_window = conn.limits.stream_window_bytes
+        self.answered = False
+
+    def partial_bytes(self) -> int:
+        """Bytes held of a request that has not ended."""
+        held = self.assembler.held_bytes if self.assembler is not None else 0
+        return held if self.message is None else held + len(self.message)
+
+
+class StreamingCall(OutStream):
+    """A streaming call; to its handler a :class:`~kvserver.wire.handlers.ServerStream`."""
+
+    __slots__ = (
+        "_above_high_water",
+        "_finished",
+        "_headers_sent",
+        "assembler",
+        "closed",
+        "conn",
+        "half_closed",
+        "handler",
+        "head",
+        "recv_window",
+        "route",
+    )
+
+    def __init__(self, conn: AnsweringConnection, stream_id: int, head: RoutedHead) -> None:
+        super().__init__(stream_id, conn._peer_window)
+        self.conn = conn
+        self.head = head
+        self.route = head.route
+        self.closed = False
+        self.handler: StreamHandler | None = None
+        self.assembler: MessageAssembler | None = MessageAssembler(conn.limits.message_bytes_max, gzip=head.gzip)
+        """Present while messages may come: neither half has ended."""
+        self.recv_window = conn.limits.stream_window_bytes
+        self._headers_sent = False
+        self.half_closed = False
+        """Whether the client has ended its half."""
+        self._finished = False
+        self._above_high_water = False
+
+    def partial_bytes(self) -> int:
+        """Bytes held of an unfinished message."""
+        return self.assembler.held_bytes if self.assembler is not None else 0
+
+    def send(self, message: bytes) -> None:
+        """Send one message. Does nothing when the stream is closed. Hot: "lease keepalives"."""
+        conn = self.conn
+        size = len(message)
+        window = self.send_window - size - 5
+        conn_window = conn._send_window - size - 5
+        if (
+            size > conn._fast_max
+            or window < 0
+            or conn_window < 0
+            or self.buffered_bytes
+            or self.closed
+            or not self._headers_sent
+        ):
+            self._send_slowly(message)
+            return
+        self.send_window = window
+        conn._send_window = conn_window
+        conn._data_frames += 1
+        self.route.messages_sent += 1
+        conn._out.append(pack_message_start(size + 5 << 8, 0, self.stream_id, 0, size) + message)
+        if not conn._dirty:
+            conn._wake()
+
+    def send_alike(self, start: bytes, middles: list[bytes], end: bytes) -> None:
+        """Send a message for each of ``middles``: ``start``, the middle, ``end``.
+
+        Hot: "watch, 1,000 watchers". Messages of one length have all but their middle in common, their frames' heads
+        included, so that one join puts them together.
+        """
+        conn = self.conn
+        for length, run in groupby(middles, len):
+            alike = list(run)
+            size = len(start) + length + len(end)
+            total = len(alike) * (size + 5)
+            if (
+                size > conn._fast_max
+                or total > self.send_window
+                or total > conn._send_window
+                or self.buffered_bytes
+                or self.closed
+                or not self._headers_sent
+            ):
+                for each in alike:
+                    self._send_slowly(start + each + end)
+                continue
+            self.send_window -= total
+            conn._send_window -= total
+            conn._data_frames += len(alike)
+            self.route.messages_sent += len(alike)
+            head = pack_message_start(size + 5 << 8, 0, self.stream_id, 0, size) + start
+            conn._out += (head, (end + head).join(alike), end)
+            if not conn._dirty:
+                conn._wake()
+
+    def send_in_parts(self, *parts: bytes) -> None:
+        """Send one message that is so large that its parts are not copied to one piece."""
+        self._send_slowly(*parts)
+
+    def _send_slowly(self, *message: bytes) -> None:
+        if self.closed:
+            return
+        conn = self.conn
+        if conn._queued_bytes > conn.limits.queued_bytes_max:
+            conn._reset_stream(self.stream_id, ErrorCode.ENHANCE_YOUR_CALM)
+            return
+        if not self._headers_sent:
+            self._headers_sent = True
+            conn._append_headers(initial_frame(self.stream_id))
+        self.route.messages_sent += 1
+        conn._send_message(self, *message)
+        if self.buffered_bytes > conn.limits.high_water_bytes:
+            self._above_high_water = True
+
+    def finish(self, code: int = 0, message: str = "") -> None:
+        """End the call after what was sent. Does nothing when the stream is closed."""
+        if self.closed:
+            return
+        self.closed = True
+        self._finished = True
+        conn = self.conn
+        conn._drop_partial(self)
+        block = trailer_block(code, message)
+        if not self._headers_sent:
+            self._headers_sent = True
+            block = INITIAL + block
+        conn._answers += 1
+        self.route.count(code)
+        tail = frames.header_frames(self.stream_id, block, end_stream=True)
+        if not self.half_closed:
+            tail += frames.rst_stream(self.stream_id, ErrorCode.NO_ERROR)
+        conn._send_tail(self, tail)
+
+    def reset(self, code: int = ErrorCode.CANCEL) -> None:
+        """End the call at once, dropping what is queued."""
+        if not self.closed or self.buffered_bytes:
+            self.conn._reset_stream(self.stream_id, code)
+
+    def after_pump(self) -> None:
+        """Tell the handler that the queue has drained."""
+        if (
+            self._above_high_water
+            and self.buffered_bytes <= self.conn.limits.low_water_bytes
+            and not self.closed
+            and self.handler is not None
+        ):
+            self._above_high_water = False
+            self.conn._guard(self, self.handler.on_drained)
+
+    def lost(self, code: int) -> None:
+        """The stream was reset or its connection is gone."""
+        if not self._finished:
+            self.route.count(code)
+        if not self.closed:
+            self.closed = True
+            if self.handler is not None:
+                self.conn._guard(self, self.handler.on_closed)
+
+
+class AnsweringConnection(Machine):
+    """The half of a server's connection that its handlers and calls use: answers, and what happens to calls.
+
+    To handlers of unary calls it is a :class:`~kvserver.wire.handlers.Responder`.
+    """
+
+    __slots__ = ("_answers", "_partial_bytes", "_table_news", "_unheard", "peer", "peer_name")
+
+    def __init__(self, limits: WireLimits, clock: Callable[[], float]) -> None:
+        super().__init__(limits, clock)
+        self.peer = ""
+        """The client's address, such as "127.0.0.1:1234"."""
+        self.peer_name = ""
+        """The common name in the client's certificate, which the handshake has verified; empty when there is none."""
+        self._answers = 0
+        self._partial_bytes = 0
+        self._table_news: _TableNews | None = None
+        self._unheard: dict[int, None] = {}
+
+    def respond(self, stream_id: int, message: bytes) -> None:
+        """Answer a unary call with a message and status 0; nothing when the stream is gone. Hot: "h2load 10x100"."""
+        route = self._streams.pop(stream_id, None)
+        size = len(message)
+        window = self._send_window - size - 5
+        if route.__class__ is not Route or window < 0 or size > self._fast_max:
+            self._respond_slowly(stream_id, route, message)
+            return
+        self._send_window = window
+        route.ok += 1
+        shape = _answer_shapes.get(size)
+        if shape is not None:
+            self._out.append(
+                shape(
+                    INITIAL_HEAD,
+                    4,
+                    stream_id,
+                    INITIAL,
+                    size + 5 << 8,
+                    0,
+                    stream_id,
+                    0,
+                    size,
+                    message,
+                    TRAILERS_HEAD,
+                    5,
+                    stream_id,
+                    TRAILERS_OK,
+                )
+            )
+        else:
+            if size <= _ANSWER_SHAPE_BYTES_MAX:
+                _answer_shapes[size] = make_answer_shape(size)
+            self._out.append(
+                pack_answer_start(INITIAL_HEAD, 4, stream_id, INITIAL, size + 5 << 8, 0, stream_id, 0, size)
+                + message
+                + pack_answer_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK)
+            )
+        if not self._dirty:
+            self._wake()
+
+    def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
+        """Answer a unary call with a message so large that it is not copied to one piece."""
+        self._respond_slowly(stream_id, self._streams.pop(stream_id, None), *parts)
+
+    def _respond_slowly(self, stream_id: int, entry: object, *message: bytes) -> None:
+        if entry is None:
+            return
+        self._streams[stream_id] = entry
+        call = self._answerable(stream_id)
+        if call is None:
+            return
+        if self._queued_bytes > self.limits.queued_bytes_max:
+            self._fail_call(call, Code.RESOURCE_EXHAUSTED, "grpc: the client does not read its answers", heard=True)
+            return
+        call.answered = True
+        call.route.ok += 1
+        self._append_headers(initial_frame(stream_id))
+        self._send_message(call, *message)
+        self._send_tail(call, pack_answer_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK))
+
+    def _send_message(self, stream: OutStream, *parts: bytes) -> None:
+        """Send or queue a message."""
+        size = sum(map(len, parts))
+        if size > self._peer_frame_max:
+            # Piece by piece: a copy of tens of megabytes to put five bytes in front would hold the loop. And all to the
+            # queue, however small the pieces are: so much is not for one write.
+            self._queue_data(stream, PREFIX.pack(0, size))
+            for part in parts:
+                if part:
+                    self._queue_data(stream, part)
+            if not self._dirty:
+                self._wake()
+        else:
+            self._send_data(stream, frame_message(b"".join(parts)))
+
+    # This side never uses the compression table for what it sends. A client that makes the table smaller than HTTP/2's
+    # default has to be told in the next header block (RFC 7541 4.2), whichever stream that is of.
+
+    def _on_settings(self, values: Mapping[int, int]) -> None:
+        if values.get(frames.SETTINGS_HEADER_TABLE_SIZE, _TABLE_BYTES_DEFAULT) < _TABLE_BYTES_DEFAULT:
+            self._table_news = self._table_news or _TableNews.DUE
+            self._set_fast_max()
+
+    def _set_fast_max(self) -> None:
+        super()._set_fast_max()
+        if self._table_news is _TableNews.DUE:
+            self._fast_max = -1
+
+    def _append_headers(self, frame: bytes) -> None:
+        """Send whole frames that begin with HEADERS."""
+        if self._table_news is _TableNews.DUE:
+            self._table_news = _TableNews.TOLD
+            self._set_fast_max()
+            length = int.from_bytes(frame[:3], "big") + 1
+            frame = b"".join((length.to_bytes(3, "big"), frame[3:9], _TABLE_EMPTY, frame[9:]))
+        self._out.append(frame)
+
+    def _append_tail(self, tail: bytes) -> None:
+        if tail[3] == frames.HEADERS:
+            self._append_headers(tail)
+        else:
+            self._out.append(tail)
+
+    def _answerable(self, stream_id: int) -> UnaryCall | None:
+        """Return the unary call that still wants its answer."""
+        entry = self._streams.get(stream_id)
+        if isinstance(entry, Route):
+            call = self._streams[stream_id] = UnaryCall(self, stream_id, entry, None)
+            return call
+        if isinstance(entry, RoutedHead):
+            return self._receiving(stream_id, entry)
+        if isinstance(entry, UnaryCall):
+            return None if entry.answered else entry
+        if isinstance(entry, StreamingCall):
+            raise UsageError("respond and fail are for unary calls; a stream is ended with finish")
+        return None
+
+    def fail(self, stream_id: int, code: int, message: str) -> None:
+        """Answer a unary call with a status other than 0. Does nothing when the stream is gone."""
+        entry = self._streams.get(stream_id)
+        if isinstance(entry, Route):
+            del self._streams[stream_id]
+            entry.count(code)
+            self._answers += 1
+            self._append_headers(
+                frames.header_frames(stream_id, INITIAL + trailer_block(code, message), end_stream=True)
+            )
+            if not self._dirty:
+                self._wake()
+            return
+        call = self._answerable(stream_id)
+        if call is not None:
+            self._fail_call(call, code, message, heard=call.assembler is None)
+
+    def _fail_call(self, call: UnaryCall, code: int, message: str, *, heard: bool) -> None:
+        """Answer a call that is off the hot path; ``heard``: the client has ended its half."""
+        call.answered = True
+        call.route.count(code)
+        self._answers += 1
+        tail = frames.header_frames(call.stream_id, INITIAL + trailer_block(code, message), end_stream=True)
+        if not heard:
+            tail += frames.rst_stream(call.stream_id, ErrorCode.NO_ERROR)
+            self._remember_unheard(call.stream_id)
+        self._drop_partial(call)
+        self._send_tail(call, tail)
+
+    def _tail_sent(self, stream: OutStream) -> None:
+        self._streams.pop(stream.stream_id, None)
+        if isinstance(stream, StreamingCall) and not stream.half_closed:
+            self._remember_unheard(stream.stream_id)
+
+    def _remember_unheard(self, stream_id: int) -> None:
+        """Note a closed stream on which the client may still send."""
+        unheard = self._unheard
+        unheard[stream_id] = None
+        if len(unheard) > 2 * self.limits.streams_max:
+            del unheard[next(iter(unheard))]
+
+    def _receiving(self, stream_id: int, head: RoutedHead) -> UnaryCall:
+        """Take a unary call off the hot path while its request is being received."""
+        call = self._streams[stream_id] = UnaryCall(self, stream_id, head.route, head)
+        call.assembler = MessageAssembler(self.limits.message_bytes_max, gzip=head.gzip)
+        return call
+
+    def _drop_partial(self, stream: UnaryCall | StreamingCall) -> None:
+        """Forget the unfinished message of a stream that will take no more."""
+        if stream.assembler is not None:
+            self._partial_bytes -= stream.partial_bytes()
+            stream.assembler = None
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def _guard(self, stream: StreamingCall, call: Callable[..., None], *args: bytes) -> None:
+        try:
+            call(*args)
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(stream.stream_id, error)
+
+    def _handler_failed(self, stream_id: int, error: Exception) -> None:
+        """A handler raised: end its call; the connection goes on."""
+        code, text = (error.code, error.message) if isinstance(error, KvError) else (Code.INTERNAL, "internal error")
+        if not isinstance(error, KvError):
+            self._report(error)
+        stream = self._streams.get(stream_id)
+        if isinstance(stream, StreamingCall):
+            stream.finish(code, text)
+        else:
+            self.fail(stream_id, code, text)
+
+    def _report(self, error: Exception) -> None:
+        """A handler raised something that is not a :class:`KvError`; the shell logs it."""
+
+    def _reset_stream(self, stream_id: int, code: int) -> None:
+        """Reset a stream from our side, dropping what is queued."""
+        stream = self._streams.pop(stream_id, None)
+        self._out.append(frames.rst_stream(stream_id, code))
+        self._remember_unheard(stream_id)
+        self._lose(stream, Code.CANCELLED)
+        if not self._dirty:
+            self._wake()
+
+    def _lose(self, stream: object, code: int) -> None:
+        """End a stream that has left ``_streams`` without an answer."""
+        if isinstance(stream, Route):
+            stream.count(code)
+        elif isinstance(stream, RoutedHead):
+            stream.route.count(code)
+        elif isinstance(stream, UnaryCall):
+            self._forget_queue(stream)
+            self._drop_partial(stream)
+            if not stream.answered:
+                stream.answered = True
+                stream.route.count(code)
+        elif isinstance(stream, StreamingCall):
+            self._forget_queue(stream)
+            self._drop_partial(stream)
+            stream.lost(code)

@@ -1,0 +1,588 @@
+"""The server role, without I/O: requests come in here, answers go out through :mod:`~kvserver.wire.responses`.
+
+A unary call of one HEADERS frame and one DATA frame (with END_STREAM and the whole message) is handled inside the loop
+of :meth:`ServerConnection._receive`: one dict look-up by header block, one entry in ``_streams``, the handler called
+with the message; nothing is allocated for the call but the message. (Clients that have many calls to send write all
+HEADERS first, then all DATA: the two frames are not neighbours.) A message of a streaming call that has a frame of its
+own goes from there to its handler, too. Everything else goes frame by frame through the slower methods of
+:class:`~kvserver.wire.http2_connection.Machine`.
+
+States of a stream, as the class of its entry in ``_streams``:
+
+* :class:`RoutedHead`: a unary call of which the headers are here and nothing else (*open*).
+* :class:`Route`: a unary call, request complete, answer outstanding, nothing known of its window but the peer's initial
+  one (*half-closed (remote)*). These two are the only states of a call on the hot path.
+* :class:`UnaryCall`: a unary call that comes in several pieces, whose window was changed, or whose answer is queued.
+* :class:`StreamingCall`: a streaming call.
+* :class:`HttpCall`: a request that is not gRPC.
+* no entry: idle (id above ``_last_stream_id``) or closed. ``_unheard`` remembers closed streams whose peer may not know
+  yet.
+
+Invariants: an answer is given at most once, since giving it removes or marks the entry; a handler that answers a stream
+that is gone does nothing. The fast branches run only while ``_fast_bytes`` is 14, which :meth:`ServerConnection._gate`
+keeps: greeted, not draining, no header block open.
+
+No socket, no clock, no request semantics here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from struct import Struct
+
+from kvserver.errors import Code, StoppedError
+from kvserver.limits import WIRE_STREAMS_MAX
+from kvserver.wire import frames
+from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError
+from kvserver.wire.frames import PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
+from kvserver.wire.handlers import HttpRouter
+from kvserver.wire.http2_connection import OutStream
+from kvserver.wire.http_call import HttpCall
+from kvserver.wire.limits import WireLimits
+from kvserver.wire.messages import MessageAssembler
+from kvserver.wire.request_headers import HeadReader, HttpHead, RoutedHead
+from kvserver.wire.response_encoding import refusal_block
+from kvserver.wire.responses import AnsweringConnection, StreamingCall, UnaryCall
+from kvserver.wire.routes import Route, Routes
+
+_unpack_head = frames.HEAD.unpack_from
+_unpack_start = Struct(">IBIBI").unpack_from
+_FAST_MESSAGE_BYTES_MAX = frames.FRAME_BYTES_DEFAULT - 5
+_HEADERS_WORD_MAX = frames.FRAME_BYTES_DEFAULT << 8 | 1
+_NEVER = 1 << 62
+
+_DRAIN_PING = b"drain-ok"
+_KEEPALIVE_PING = b"alive?\x00\x00"
+
+
+class ServerConnection(AnsweringConnection):
+    """One client's connection.
+
+    Args:
+        routes: the server's methods.
+        limits: bounds of the connection.
+        clock: monotonic seconds, read for rare frames only.
+        http: routes the requests that are not gRPC; without it they are refused.
+    """
+
+    __slots__ = (
+        "_blocks",
+        "_drain_started",
+        "_fast_bytes",
+        "_fast_message_max",
+        "_head_reader",
+        "_keepalive_sent_at",
+        "_last_active",
+        "_last_ping_at",
+        "_ping_marker",
+        "_ping_strikes",
+        "_preface_seen",
+        "_seen_bytes",
+        "_stall_marker",
+        "_stalled_since",
+        "serves_http",
+    )
+
+    def __init__(
+        self, routes: Routes, limits: WireLimits, clock: Callable[[], float], http: HttpRouter | None = None
+    ) -> None:
+        super().__init__(limits, clock)
+        self._head_reader = HeadReader(routes, limits, http)
+        self.serves_http = False
+        """Whether a request came that is not gRPC."""
+        self._blocks = self._head_reader.blocks
+        self._preface_seen = False
+        self._fast_bytes = _NEVER
+        self._fast_message_max = min(_FAST_MESSAGE_BYTES_MAX, limits.message_bytes_max)
+        self._ping_strikes = 0
+        self._last_ping_at = -1e18
+        self._ping_marker = -1
+        self._drain_started: float | None = None
+        self._stall_marker = 0
+        self._stalled_since = self._started_at
+        self._seen_bytes = 0
+        self._keepalive_sent_at: float | None = None
+        self._last_active = self._started_at
+        settings = [
+            (frames.SETTINGS_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),
+            (frames.SETTINGS_MAX_HEADER_LIST_SIZE, limits.header_list_bytes_max),
+        ]
+        if limits.streams_max != WIRE_STREAMS_MAX:
+            settings.insert(0, (frames.SETTINGS_MAX_CONCURRENT_STREAMS, limits.streams_max))
+        self._out.append(frames.settings(settings))
+        if limits.connection_window_bytes > WINDOW_DEFAULT:
+            self._out.append(frames.window_update(0, limits.connection_window_bytes - WINDOW_DEFAULT))
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive(self, data: bytes) -> None:
+        """Take bytes from the client, calling handlers. Never raises for what the bytes are. Hot: "h2load 10x100"."""
+        if self.closing:
+            return
+        self.bytes_received += len(data)
+        try:
+            self._receive(data)
+        except PeerFaultError as fault:
+            self._fail(fault)
+
+    def _receive(self, data: bytes) -> None:
+        if self._buffer:
+            data = self._buffer + data
+        size = len(data)
+        position = 0
+        if not self._preface_seen:
+            if not data.startswith(PREFACE):
+                if not PREFACE.startswith(data):
+                    raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "not an HTTP/2 client preface")
+                self._buffer = data
+                return
+            self._preface_seen = True
+            position = 24
+        consumed = 0
+        streams = self._streams
+        blocks = self._blocks
+        message_max = self._fast_message_max
+        streams_max = self.limits.streams_max
+        stream_window_low = self.limits.stream_window_bytes >> 1
+        fast = self._fast_bytes
+        while True:
+            left = size - position
+            if left >= fast:
+                # DATA's fields and its message's prefix in one; of a HEADERS frame the last two mean nothing
+                word, flags, stream_id, compressed, length = _unpack_start(data, position)
+                if flags == 1:
+                    if word == length + 5 << 8 and length <= message_max:  # DATA, the whole message
+                        end = position + 14 + length
+                        if end > size:
+                            break
+                        head = streams.get(stream_id)
+                        if head.__class__ is RoutedHead and not compressed:
+                            streams[stream_id] = head.route
+                            consumed += length + 5
+                            message = data[position + 14 : end]
+                            position = end
+                            try:
+                                head.handler(self, stream_id, head, message)  # type: ignore[misc]  # is unary
+                            except Exception as error:  # the handler's fault must not end the connection
+                                self._handler_failed(stream_id, error)
+                            fast = self._fast_bytes
+                            continue
+                elif flags == 4 and word & 0xFF == 1 and word <= _HEADERS_WORD_MAX:  # HEADERS, the whole block
+                    end = position + 9 + (word >> 8)
+                    if end > size:
+                        break
+                    if (
+                        self._last_stream_id < stream_id <= STREAM_ID_MAX
+                        and stream_id & 1
+                        and len(streams) < streams_max
+                    ):
+                        block = data[position + 9 : end]
+                        head = blocks.get(block)
+                        if head is None:
+                            head = self._head_reader.read(block)
+                        self._last_stream_id = stream_id
+                        position = end
+                        if head.handler is not None:
+                            streams[stream_id] = head
+                        else:
+                            self._open(stream_id, head, False)
+                            fast = self._fast_bytes
+                        continue
+                elif not flags and word == length + 5 << 8 and length <= message_max:  # DATA, a message of a stream
+                    end = position + 14 + length
+                    if end > size:
+                        break
+                    stream = streams.get(stream_id)
+                    if stream.__class__ is StreamingCall and not compressed:
+                        window = stream.recv_window - length - 5
+                        assembler = stream.assembler
+                        if assembler is not None and not assembler.held_bytes and window > stream_window_low:
+                            stream.recv_window = window
+                            stream.route.messages_received += 1
+                            self._data_frames += 1
+                            consumed += length + 5
+                            message = data[position + 14 : end]
+                            position = end
+                            try:
+                                stream.handler.on_message(message)  # type: ignore[union-attr]  # an assembler: a handler
+                            except Exception as error:  # the handler's fault must not end the connection
+                                self._handler_failed(stream_id, error)
+                            fast = self._fast_bytes
+                            continue
+            elif left < 9:
+                break
+            word, flags, stream_id = _unpack_head(data, position)
+            length = word >> 8
+            if length > frames.FRAME_BYTES_DEFAULT:
+                raise PeerFaultError(ErrorCode.FRAME_SIZE_ERROR, f"frame of {length} bytes")
+            end = position + 9 + length
+            if end > size:
+                break
+            payload = data[position + 9 : end]
+            position = end
+            self._frame(word & 0xFF, flags, stream_id & 0x7FFFFFFF, payload)
+            if self.closing:
+                return
+            fast = self._fast_bytes
+        self._buffer = data[position:] if position < size else b""
+        if consumed:
+            self._take_data(consumed)
+
+    def _gate(self) -> None:
+        open_ = self.greeted and not self.closing and not self._goaway_sent and self._block_parts is None
+        self._fast_bytes = 14 if open_ else _NEVER
+
+    def _on_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
+        head = self._blocks.get(block) or self._head_reader.read(block)
+        if not stream_id & 1:
+            raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "stream id of a client is even")
+        if stream_id <= self._last_stream_id:
+            self._on_trailers(stream_id, end_stream)
+            return
+        if self._goaway_sent and self._drain_started is None:
+            return  # the peer knows our last id: this stream is not ours to answer
+        self._last_stream_id = stream_id
+        if len(self._streams) >= self.limits.streams_max:
+            self._remember_unheard(stream_id)
+            self._out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
+            self._reset_counted()
+            return
+        self._open(stream_id, head, end_stream)
+
+    def _on_trailers(self, stream_id: int, end_stream: bool) -> None:
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            if stream_id not in self._unheard:
+                raise PeerFaultError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
+            self._idle_frame()
+            return
+        if not end_stream:
+            raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "a second HEADERS without END_STREAM")
+        self._on_data(stream_id, b"", 0, True)
+
+    def _open(self, stream_id: int, head: RoutedHead, end_stream: bool) -> None:
+        """Begin a call, the slow way."""
+        if head.__class__ is HttpHead:
+            self._open_http(stream_id, head, end_stream)
+            return
+        refusal = head.refusal
+        if refusal is not None:
+            self._refuse(stream_id, head, refusal, end_stream)
+            return
+        if head.handler is not None:
+            self._streams[stream_id] = head
+            if end_stream:
+                self._on_data(stream_id, b"", 0, True)
+            return
+        stream = StreamingCall(self, stream_id, head)
+        self._streams[stream_id] = stream
+        factory = head.route.factory
+        assert factory is not None
+        try:
+            stream.handler = factory(stream)
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(stream_id, error)
+            return
+        if self._goaway_sent and head.route.endless:
+            self._stop_stream(stream)
+        elif end_stream and not stream.half_closed:
+            self._on_data(stream_id, b"", 0, True)
+
+    def _open_http(self, stream_id: int, head: HttpHead, end_stream: bool) -> None:
+        self.serves_http = True
+        call = self._streams[stream_id] = HttpCall(self, stream_id, head)
+        call.begin(head)
+        if end_stream:
+            call.receive(b"", 0, True)
+        if self._goaway_sent:
+            call.stop(only_if_endless=True)
+
+    def _refuse(self, stream_id: int, head: RoutedHead, refusal: tuple[int, str, bytes], end_stream: bool) -> None:
+        """Answer a request that has no handler or cannot be read."""
+        code, text, extra = refusal
+        if code < 0:
+            self._reset_counted()
+            self._out.append(frames.rst_stream(stream_id, -code))
+            if not end_stream:
+                self._remember_unheard(stream_id)
+            return
+        head.route.count(code)
+        self._answers += 1
+        self._append_headers(frames.header_frames(stream_id, refusal_block(code, text, extra), end_stream=True))
+        if not end_stream:
+            self._out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
+            self._remember_unheard(stream_id)
+
+    def _on_data(self, stream_id: int, payload: bytes, size: int, end_stream: bool) -> None:
+        stream = self._streams.get(stream_id)
+        if stream.__class__ is HttpCall:
+            stream.receive(payload, size, end_stream)
+            return
+        if isinstance(stream, RoutedHead):
+            stream = self._receiving(stream_id, stream)
+        if isinstance(stream, UnaryCall):
+            self._unary_data(stream, payload, size, end_stream)
+        elif isinstance(stream, StreamingCall):
+            self._stream_data(stream, payload, size, end_stream)
+        elif stream is not None:
+            raise StreamFaultError(stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
+        elif stream_id > self._last_stream_id:
+            if not (self._goaway_sent and self._drain_started is None):
+                raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
+        elif stream_id in self._unheard:
+            if end_stream:
+                del self._unheard[stream_id]
+        else:
+            raise StreamFaultError(stream_id, ErrorCode.STREAM_CLOSED, "DATA on a closed stream")
+
+    def _unary_data(self, call: UnaryCall, payload: bytes, size: int, end_stream: bool) -> None:
+        assembler = call.assembler
+        if assembler is None:
+            raise StreamFaultError(call.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
+        call.recv_window -= size
+        if call.recv_window < 0:
+            raise StreamFaultError(call.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
+        self._partial_bytes -= call.partial_bytes()  # counted again below
+        fault: GrpcError | None = None
+        try:
+            for message in assembler.feed(payload):
+                if call.message is not None:
+                    raise GrpcError(Code.INTERNAL, "grpc: more than one request message for a unary call")
+                call.message = message
+        except GrpcError as caught:
+            fault = caught
+        self._partial_bytes += call.partial_bytes()
+        if fault is None:
+            fault = self._check_partial(assembler, end_stream)
+            if fault is None and end_stream and call.message is None:
+                fault = GrpcError(Code.INTERNAL, "grpc: a unary call without a request message")
+        if fault is not None:
+            self._fail_call(call, fault.code, fault.message, heard=end_stream)
+            return
+        if not end_stream:
+            limit = self.limits.stream_window_bytes
+            if call.recv_window * 2 < limit:
+                self._out.append(frames.window_update(call.stream_id, limit - call.recv_window))
+                call.recv_window = limit
+            return
+        self._drop_partial(call)
+        request = call.message
+        head = call.head
+        assert request is not None and head is not None and head.handler is not None  # noqa: PT018
+        call.message = None
+        call.head = None
+        if call.send_window == self._peer_window:
+            self._streams[call.stream_id] = call.route
+        try:
+            head.handler(self, call.stream_id, head, request)
+        except Exception as error:  # the handler's fault must not end the connection
+            self._handler_failed(call.stream_id, error)
+
+    def _check_partial(self, assembler: MessageAssembler, end_stream: bool) -> GrpcError | None:
+        if self._partial_bytes > self.limits.partial_bytes_max:
+            return GrpcError(Code.RESOURCE_EXHAUSTED, "grpc: too much unfinished request data on this connection")
+        if end_stream and assembler.held_bytes:
+            return GrpcError(Code.INTERNAL, "unexpected EOF")
+        return None
+
+    def _stream_data(self, stream: StreamingCall, payload: bytes, size: int, end_stream: bool) -> None:
+        if stream.half_closed:
+            raise StreamFaultError(stream.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
+        stream.recv_window -= size
+        if stream.recv_window < 0:
+            raise StreamFaultError(stream.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
+        handler = stream.handler
+        assembler = stream.assembler
+        if handler is None or assembler is None:  # finished, the end is still queued
+            stream.half_closed = end_stream
+            return
+        self._partial_bytes -= assembler.held_bytes  # counted again below
+        fault: GrpcError | None = None
+        if end_stream:
+            stream.half_closed = True
+        try:
+            for message in assembler.feed(payload):
+                if stream.closed:
+                    break
+                stream.head.route.messages_received += 1
+                self._guard(stream, handler.on_message, message)
+        except GrpcError as caught:
+            fault = caught
+        if stream.closed:
+            return
+        self._partial_bytes += assembler.held_bytes
+        if fault is None:
+            fault = self._check_partial(assembler, end_stream)
+        if fault is not None:
+            stream.finish(fault.code, fault.message)
+            self._guard(stream, handler.on_closed)
+            return
+        if end_stream:
+            self._drop_partial(stream)
+            self._guard(stream, handler.on_half_close)
+            return
+        limit = self.limits.stream_window_bytes
+        if stream.recv_window * 2 < limit and not stream.closed:
+            self._out.append(frames.window_update(stream.stream_id, limit - stream.recv_window))
+            stream.recv_window = limit
+
+    # -- streams that end early ----------------------------------------------------------------------------------------
+
+    def _stream_fault(self, fault: StreamFaultError) -> None:
+        if fault.stream_id > self._last_stream_id:
+            raise PeerFaultError(fault.code, str(fault))
+        self._reset_stream(fault.stream_id, fault.code)
+
+    def _on_reset(self, stream_id: int, code: int) -> None:
+        if stream_id > self._last_stream_id:
+            if self._goaway_sent and self._drain_started is None:
+                return
+            raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
+        self._unheard.pop(stream_id, None)
+        stream = self._streams.pop(stream_id, None)
+        if stream is None:
+            self._idle_frame()
+            return
+        self._lose(stream, Code.CANCELLED)
+        self._reset_counted()
+
+    def _lose(self, stream: object, code: int) -> None:
+        if isinstance(stream, HttpCall):
+            stream.lost()
+        else:
+            super()._lose(stream, code)
+
+    def _out_stream(self, stream_id: int) -> OutStream | None:
+        stream = self._streams.get(stream_id)
+        if isinstance(stream, OutStream):
+            return stream
+        if isinstance(stream, Route):
+            call = self._streams[stream_id] = UnaryCall(self, stream_id, stream, None)
+            return call
+        if isinstance(stream, RoutedHead):
+            return self._receiving(stream_id, stream)
+        if stream_id > self._last_stream_id and not self._goaway_sent:
+            raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
+        return None
+
+    def _end_streams(self, reason: str) -> None:
+        super()._end_streams(reason)
+        self._fast_max = -1
+        self._gate()
+        streams = list(self._streams.values())
+        self._streams.clear()
+        for stream in streams:
+            self._lose(stream, Code.CANCELLED)
+        self._queued_bytes = 0
+
+    # -- keep-alive and ending -----------------------------------------------------------------------------------------
+
+    def _on_ping(self) -> None:
+        """Apply grpc-go's rule: pings below the minimum interval are early; an answer sent in between forgives."""
+        if self.serves_http:  # browsers, proxies and Prometheus know no such rule
+            self._idle_frame()
+            return
+        now = self._clock()
+        marker = self._window_granted - self._send_window + self._answers
+        since = now - self._last_ping_at
+        self._last_ping_at = now
+        if marker != self._ping_marker:
+            self._ping_marker = marker
+            self._ping_strikes = 0
+            return
+        limits = self.limits
+        if since < (limits.ping_min_seconds if self._streams else limits.ping_idle_min_seconds):
+            self._ping_strikes += 1
+            if self._ping_strikes > limits.ping_strikes_max:
+                raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
+
+    def _on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
+        """The client will open no more streams; those that are open go on."""
+
+    def _on_ping_ack(self, payload: bytes) -> None:
+        if self._drain_started is not None and payload == _DRAIN_PING:
+            self._drain_finish()
+
+    def drain(self) -> None:
+        """Begin a graceful end: a GOAWAY with the largest id and a ping; when that is answered, or a second later, the
+        final GOAWAY. Endless calls end with UNAVAILABLE, on which their clients go on with another server; other calls
+        that are open go on. ``drained`` says when none is left.
+
+        A connection that closes with a call open after a GOAWAY gives callers of grpc-go 1.38 the status UNKNOWN, on
+        which etcd's client gives up its watch.
+        """
+        if self._goaway_sent or self.closing:
+            return
+        self._goaway_sent = True
+        self._drain_started = self._clock()
+        self._out.append(frames.goaway(STREAM_ID_MAX, ErrorCode.NO_ERROR, b"graceful_stop"))
+        self._send_ping(_DRAIN_PING)
+        self._gate()
+        for stream in list(self._streams.values()):
+            if isinstance(stream, StreamingCall) and stream.head.route.endless:
+                self._stop_stream(stream)
+            elif isinstance(stream, HttpCall):
+                stream.stop(only_if_endless=True)
+        self._wake()
+
+    def _stop_stream(self, stream: StreamingCall) -> None:
+        """End a streaming call because the server stops."""
+        if not stream.closed:
+            stream.finish(StoppedError.code, StoppedError.message)
+            if stream.handler is not None:
+                self._guard(stream, stream.handler.on_closed)
+
+    def stop_calls(self) -> None:
+        """End all calls that are open because the server waits no longer for them."""
+        for stream_id, stream in list(self._streams.items()):
+            if isinstance(stream, StreamingCall):
+                self._stop_stream(stream)
+            elif isinstance(stream, HttpCall):
+                stream.stop()
+            else:
+                self.fail(stream_id, StoppedError.code, StoppedError.message)
+
+    def _drain_finish(self) -> None:
+        self._drain_started = None
+        self._out.append(frames.goaway(self._last_stream_id, ErrorCode.NO_ERROR, b"graceful_stop"))
+        self._wake()
+
+    @property
+    def drained(self) -> bool:
+        """The final GOAWAY was made and no stream is open."""
+        return self._goaway_sent and self._drain_started is None and not self._streams
+
+    def on_tick(self, now: float) -> str | None:
+        """Enforce deadlines; to be called about once a second.
+
+        Returns:
+            Why the transport must be dropped now, or ``None``.
+        """
+        limits = self.limits
+        if self._drain_started is not None and now - self._drain_started > 1.0:
+            self._drain_finish()
+        if not self.greeted:
+            if now - self._started_at > limits.handshake_seconds:
+                return "no HTTP/2 greeting in time"
+            return None
+        if self.serves_http:
+            for stream in list(self._streams.values()):
+                if isinstance(stream, HttpCall):
+                    stream.on_tick(now)
+        if self.bytes_received != self._seen_bytes:
+            self._seen_bytes = self.bytes_received
+            self._last_active = now
+            self._keepalive_sent_at = None
+        elif self._keepalive_sent_at is not None:
+            if now - self._keepalive_sent_at > limits.keepalive_timeout_seconds and not self._paused:
+                return "keep-alive ping not answered"
+        elif now - self._last_active > limits.keepalive_interval_seconds:
+            self._keepalive_sent_at = now
+            self._send_ping(_KEEPALIVE_PING)
+        sent = self._window_granted - self._send_window
+        if self._queued_bytes <= 2 * limits.high_water_bytes or sent != self._stall_marker:
+            self._stall_marker = sent
+            self._stalled_since = now
+        elif now - self._stalled_since > limits.stall_seconds:
+            return "the client takes nothing of what waits for it"
+        return None

@@ -1,0 +1,233 @@
+"""Values as JSON: written from dicts, lists and the application's own classes, and read as these.
+
+Importing pydantic takes a tenth of a second, so it is left to the first value that needs it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+from collections.abc import Mapping
+from enum import Enum
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+logger = logging.getLogger("recipes._base.models")
+
+Model = TypeVar("Model")
+"""A pydantic model or a dataclass."""
+
+ADAPTERS_MAX = 256
+"""Classes whose readers and writers are kept: making one takes far longer than using it."""
+
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _PydanticModel(Protocol):
+    def model_dump_json(self) -> str: ...
+
+
+Storable: TypeAlias = str | bytes | Mapping[str, object] | list[Any] | _Dataclass | _PydanticModel
+"""Text or bytes, stored as they are; or a dict, a list, a dataclass or a pydantic model, stored as JSON."""
+
+
+@lru_cache(maxsize=ADAPTERS_MAX)
+def _adapter(model: Any) -> TypeAdapter[Any]:
+    import pydantic
+
+    return pydantic.TypeAdapter(model)
+
+
+def parse_model(value: bytes, model: type[Model]) -> Model:
+    """Return a JSON value as an instance of ``model``.
+
+    Raises:
+        ValueError: the value is no JSON, or does not fit the model.
+    """
+    # Only classes are kept: other types may be unhashable, or equal though they read differently, as unions are.
+    make = _adapter if isinstance(model, type) else _adapter.__wrapped__
+    parsed: Model = make(model).validate_json(value)  # type: ignore[arg-type]
+    return parsed
+
+
+def to_value(value: Storable) -> bytes:
+    """Return a value as it is stored.
+
+    Raises:
+        TypeError: it is of another type, or holds something that JSON cannot say.
+        ValueError: it would not be read as it is, for instance a secret, which pydantic writes as asterisks.
+
+    >>> to_value("text"), to_value({"to": ["ada"]})
+    (b'text', b'{"to":["ada"]}')
+    """
+    if isinstance(value, str):
+        return value.encode("utf-8", "surrogateescape")
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, bytearray | memoryview):
+        return bytes(value)
+    if _is_model(value):
+        return _write_model(value)
+    if isinstance(value, Mapping | list):
+        return _ENCODER.encode(value).encode()
+    raise TypeError(
+        f"a key or value is str or bytes, not {type(value).__name__}; "
+        "a value may also be a dict, a list, a dataclass or a pydantic model, which is stored as JSON"
+    )
+
+
+def _is_model(value: object) -> bool:
+    return dataclasses.is_dataclass(type(value)) or hasattr(type(value), "model_dump_json")
+
+
+def _is_secret(value: object) -> bool:
+    return hasattr(value, "get_secret_value")
+
+
+def _jsonable(value: object) -> object:
+    """Return what stands in JSON for something in a dict or list that :mod:`json` does not know, such as a date."""
+    if _is_model(value):
+        return json.loads(_write_model(value))
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, set | frozenset):
+        return list(value)
+    if _is_secret(value):
+        raise ValueError("a secret would be stored as asterisks: give its get_secret_value()")
+    import pydantic_core
+
+    try:
+        return pydantic_core.to_jsonable_python(value)
+    except pydantic_core.PydanticSerializationError:
+        raise TypeError(f"{type(value).__name__} cannot be stored as JSON: give text, numbers or a model") from None
+
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_jsonable)
+
+
+def _write_model(value: object) -> bytes:
+    """Return a model as JSON that its class reads back: under the fields' aliases, or else under their names."""
+    import pydantic
+
+    adapter = _adapter(type(value))  # type: ignore[arg-type]
+    faults: list[list[str]] = []
+    for by_alias in (True, False):
+        written = adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
+        try:
+            changed = changed_fields(value, adapter.validate_json(written), excluded=False)
+        except pydantic.ValidationError as error:
+            changed = [f"{'.'.join(map(str, line['loc']))} ({line['msg']})" for line in error.errors()]
+        if not changed:
+            return written
+        faults.append(changed)
+    fewest = min(faults, key=len)
+    raise ValueError(
+        f"{type(value).__name__} does not read back what it writes for {', '.join(fewest)}: "
+        "check aliases, secrets, validators and unions without a discriminator there, or give the JSON as text"
+    )
+
+
+def changed_fields(
+    given: object, back: object, *, excluded: bool, path: str = "", owner: type | None = None
+) -> list[str]:
+    """Return the dotted names of the fields that are not what they were, after writing and reading.
+
+    Another type for the same content is no change: a tuple may come back as a list, and "8" as 8. Another model or
+    enum class is one: a union picks the first class that fits. A subclass that the model does not mention is read as
+    the declared class, with a warning.
+
+    Args:
+        given: What was written.
+        back: What was read.
+        excluded: Whether fields count that the model leaves out on purpose.
+        path: Where both are.
+        owner: The model that has them as a field.
+
+    >>> changed_fields({"db": {"size": 5, "tags": ("a",)}}, {"db": {"size": 4, "tags": ["a"]}}, excluded=True)
+    ['db.size']
+    """
+    try:
+        if given == back:
+            return []
+    except ValueError:
+        pass  # arrays have no truth; they are compared as they are written
+    written, read = _classes(given), _classes(back)
+    pair: tuple[type, type] = type(given), type(back)
+    if written and read and written != read and path and not _is_upcast(owner, *pair):
+        names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
+        return [f"{path} ({names[0]} is read as {names[1]})"]
+    before, after = _parts(given, excluded), _parts(back, excluded)
+    if before is None or after is None:
+        return [] if _revealed(given) == _revealed(back) else [path or "the whole"]
+    changed, owner = [], type(back) if _is_model(back) else owner
+    for name in before if _is_model(back) else before | after:  # a model fills in what a dict left out
+        inner = f"{path}.{name}" if path else name
+        if name in before and name in after:
+            changed += changed_fields(before[name], after[name], excluded=excluded, path=inner, owner=owner)
+        else:
+            changed.append(inner)
+    return changed
+
+
+@lru_cache(maxsize=ADAPTERS_MAX)
+def _is_upcast(owner: type | None, written: type, read: type) -> bool:
+    """Return whether a field of ``owner`` declares only a base class of what it was given; warn once if so."""
+    if owner is None or written is read or not issubclass(written, read):
+        return False
+    if _mentions(_adapter(owner).core_schema, written):
+        return False
+    logger.warning(
+        "%s: a %s is read back as its base class %s; declare a union with a discriminator if the class matters",
+        owner.__name__,
+        written.__name__,
+        read.__name__,
+    )
+    return True
+
+
+def _mentions(schema: object, kind: type) -> bool:
+    """Return whether a class occurs anywhere in a pydantic core schema."""
+    parts = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ()
+    return schema is kind or any(_mentions(part, kind) for part in parts)
+
+
+def _classes(value: object) -> set[type]:
+    """Return the model or enum class of a value, or those of a set's members. ``Box[int]`` counts as ``Box``."""
+    return {
+        getattr(member, "__pydantic_generic_metadata__", {}).get("origin") or type(member)
+        for member in (value if isinstance(value, set | frozenset) else [value])
+        if _is_model(member) or isinstance(member, Enum)
+    }
+
+
+def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
+    """Return the fields or items of a value by their names; None if it has none."""
+    if isinstance(value, Mapping):
+        return {_revealed(name): inner for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return {str(place): inner for place, inner in enumerate(value)}
+    if not _is_model(value):
+        return None
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.init}
+    names = [name for name, field in type(value).model_fields.items() if excluded or not field.exclude]
+    return {name: vars(value)[name] for name in names if name in vars(value)} | (value.model_extra or {})
+
+
+def _revealed(value: Any) -> str:
+    """Return a value as text for a comparison, a secret too."""
+    import pydantic_core
+
+    plain = value.get_secret_value() if _is_secret(value) else value
+    return pydantic_core.to_json(plain, fallback=_state).decode().strip('"')
+
+
+def _state(value: object) -> object:
+    """Return what tells objects apart that only the application knows how to write."""
+    return getattr(value, "__dict__", None) or str(value)

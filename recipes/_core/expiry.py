@@ -1,0 +1,189 @@
+"""Leases for keys that expire a fixed time after they were written.
+
+One lease serves everything written within a tenth of that time, and lives that much longer. Its id is a hash of the
+namespace, the user, the retention and the current time slot, so all objects and processes arrive at the same lease
+without a key to coordinate them. The wall clock only picks the id. How long the lease may be used is derived from the
+TTL that the server reports, so a wrong clock cannot make a key expire early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from hashlib import blake2b
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+from kvserver.errors import Code, LeaseExistsError
+from recipes._base.arguments import duration
+from recipes.client.client import Client
+from recipes.client.core import Core
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import now
+from recipes.client.txn import Put
+from recipes.client.types import LeaseLike
+from recipes.errors import ClientError, LeaseNotFoundError
+
+logger = logging.getLogger("recipes._parts.expiry")
+
+T = TypeVar("T")
+
+SLOTS = 10
+"""A lease serves what is written within this fraction of the retention, which may stay longer by as much."""
+
+KEEP_SECONDS_MAX = 10 * 365 * 86_400.0
+"""The longest time to keep something; a longer one is a mistake in the unit."""
+
+CACHED_LEASES = 1024
+"""Leases that a client remembers. Finding a forgotten one again costs a request."""
+
+
+@dataclass(slots=True)
+class _CachedLease:
+    """The current lease of one scope, shared by all objects of a client."""
+
+    id: int = 0
+    until: float = 0.0
+    salt: str = ""
+    """Makes the lease private to this client."""
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+
+
+_caches: WeakKeyDictionary[Core, dict[str, _CachedLease]] = WeakKeyDictionary()
+
+
+class SharedLease:
+    """The lease for keys that are written now and kept for ``seconds``, at least.
+
+    Args:
+        client: The client.
+        seconds: The retention.
+        scope: Only users of the same scope share a lease.
+    """
+
+    def __init__(self, client: Client, seconds: float, scope: str = "") -> None:
+        self._client = client
+        self._seconds = math.ceil(seconds)
+        self._slot_seconds = math.ceil(seconds / SLOTS)
+        self._scope = repr((client.namespace, client._core.config.user, scope, self._seconds))
+
+    def _cached(self) -> _CachedLease:
+        cache = _caches.setdefault(self._client._core, {})
+        cached = cache.get(self._scope)
+        if cached is None or cached.loop is not asyncio.get_running_loop():  # a forked child has another loop
+            if len(cache) >= CACHED_LEASES:
+                del cache[next(iter(cache))]
+            cached = cache[self._scope] = _CachedLease()
+        return cached
+
+    async def get(
+        self, *, prepare: Callable[[int], Awaitable[None]] | None = None, timeout: float | timedelta | None = None
+    ) -> int:
+        """Return the lease's id.
+
+        Args:
+            prepare: Called with each new lease before this client uses it.
+            timeout: Deadline of each request in seconds.
+        """
+        cached = self._cached()
+        async with cached.lock:
+            if now() >= cached.until:
+                lease_id, until = await self._find(cached.salt, timeout)
+                if prepare is not None:
+                    await prepare(lease_id)
+                cached.id, cached.until = lease_id, until
+            return cached.id
+
+    async def _find(self, salt: str, timeout: float | timedelta | None) -> tuple[int, float]:
+        """Return the first lease from the current slot on that lives long enough, and until when it may be used."""
+        slot = int(time.time() // self._slot_seconds)
+        while True:
+            digest = blake2b(to_bytes(f"{self._scope}{salt}{slot}"), digest_size=8).digest()
+            lease_id = (int.from_bytes(digest, "big") >> 2) + 1
+            asked_at = now()
+            try:
+                ttl = await self._client.lease_ttl(lease_id, timeout=timeout)
+            except LeaseNotFoundError:
+                ttl = self._seconds + self._slot_seconds + 1  # servers round the remaining TTL down
+                try:
+                    await self._client.grant_lease(ttl, lease_id=lease_id, timeout=timeout)
+                except ClientError as error:
+                    if error.message != LeaseExistsError.message:
+                        raise
+                    continue  # another process was faster
+            if ttl > self._seconds:
+                return lease_id, asked_at + min(ttl - self._seconds, self._slot_seconds)
+            slot += 1
+
+    def drop(self, lease: LeaseLike) -> None:
+        """Stop using a lease that the servers no longer have."""
+        if (cached := self._cached()).id == lease:
+            cached.until = 0.0
+
+    def unshare(self, lease: LeaseLike) -> bool:
+        """Stop sharing with other clients; return whether ``lease`` is thereby replaced."""
+        cached = self._cached()
+        if not cached.salt:
+            cached.salt, cached.id, cached.until = secrets.token_hex(8), 0, 0.0
+        return cached.id != lease
+
+
+class Expiry:
+    """Keeps what is written for a certain time, at least.
+
+    Args:
+        client: The client.
+        seconds: How long; forever when None.
+    """
+
+    def __init__(self, client: Client, seconds: float | timedelta | None) -> None:
+        self._client = client
+        self._lease = None if seconds is None else SharedLease(client, duration("keep", seconds, most=KEEP_SECONDS_MAX))
+
+    async def write(self, puts: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
+        """Write keys that expire; return what ``commit`` returns.
+
+        Args:
+            puts: What to write.
+            commit: Writes ``puts`` when they have a lease. Called again if that lease cannot be used: it was revoked,
+                or the store was replaced. Called without a lease if none could be had; the log says so.
+        """
+        while self._lease is not None and puts:
+            attached = await self.attached(puts)
+            try:
+                return await commit(attached)
+            except ClientError as error:
+                lease = attached[0].lease
+                if lease is None or not await self._replace(self._lease, lease, error):
+                    raise
+        return await commit(puts)
+
+    async def _replace(self, shared: SharedLease, lease: LeaseLike, error: ClientError) -> bool:
+        """Return whether the lease may have caused the error, and use another one from now on if so."""
+        if error.code == Code.PERMISSION_DENIED:  # using a lease takes write access to all its keys
+            return shared.unshare(lease)
+        if isinstance(error, LeaseNotFoundError):
+            try:
+                await self._client.lease_ttl(lease)
+            except LeaseNotFoundError:
+                shared.drop(lease)
+                return True
+        return False
+
+    async def attached(self, puts: Sequence[Put]) -> Sequence[Put]:
+        """Return puts with the current lease; if the servers no longer have that, :meth:`write` gets another."""
+        if self._lease is None or not puts:
+            return puts
+        try:
+            lease_id = await self._lease.get()
+        except ClientError as error:
+            logger.warning("%s stays until it is deleted: no lease for it: %s", puts[0].key, error)
+            return puts
+        return [replace(put, lease=lease_id) for put in puts]

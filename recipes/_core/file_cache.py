@@ -1,0 +1,113 @@
+"""The last state of a mirror in a file, for a start while no server can be reached.
+
+The file is JSON, readable by its owner only, since configurations hold secrets. A thread writes the whole state to a
+temporary file and renames it, so that a crash leaves the old file or the new one. Changes that come meanwhile are
+written together afterwards. A file that cannot be read is logged, and counts as missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvserver.proto import kv_pb2
+from recipes.client.forking import keep, tell_after_fork
+from recipes.client.key_ranges import to_bytes, to_text
+
+logger = logging.getLogger("recipes._parts.filecache")
+
+State = dict[bytes, kv_pb2.KeyValue]
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """What a file holds.
+
+    Attributes:
+        state: Absolute keys, each with its record.
+        age_seconds: How long ago the file was written.
+    """
+
+    state: State
+    age_seconds: float
+
+
+class FileCache:
+    """One mirror's file.
+
+    Args:
+        path: The file; its directory is made when it is missing.
+        name: What is kept, an absolute key or prefix: a file written for something else is not used.
+    """
+
+    def __init__(self, path: str | Path, name: bytes) -> None:
+        self._path = Path(path)
+        self._name = to_text(name)
+        self._waiting: State | None = None
+        self._task: asyncio.Task[None] | None = None
+        tell_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave to the parent what it was writing when this child was forked."""
+        keep(self._task)
+        self._task = None
+
+    def load(self) -> Snapshot | None:
+        """Return what the file holds, None when there is no file that can be used."""
+        try:
+            record = json.loads(self._path.read_bytes())
+            if record["name"] != self._name:
+                raise ValueError(f"it holds {record['name']!r}, not {self._name!r}")
+            state = {
+                to_bytes(key): kv_pb2.KeyValue(
+                    key=to_bytes(key), value=to_bytes(value), create_revision=created, mod_revision=changed
+                )
+                for key, value, created, changed in record["keys"]
+            }
+            return Snapshot(state, max(0.0, time.time() - record["written_at"]))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            logger.warning("cache %s is not used: %s", self._path, repr(error))
+            return None
+
+    def save(self, state: Mapping[bytes, kv_pb2.KeyValue]) -> None:
+        """Have the file written soon."""
+        self._waiting = dict(state)
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._write_waiting())
+
+    async def close(self) -> None:
+        """Wait until the file has what was saved last."""
+        if self._task is not None:
+            await asyncio.wait({self._task})
+
+    async def _write_waiting(self) -> None:
+        while self._waiting is not None:
+            state, self._waiting = self._waiting, None
+            try:
+                await asyncio.to_thread(self._write, state)
+            except OSError as error:
+                logger.warning("cache %s was not written: %s", self._path, error)
+
+    def _write(self, state: State) -> None:
+        keys = [[to_text(key), to_text(kv.value), kv.create_revision, kv.mod_revision] for key, kv in state.items()]
+        record = {"name": self._name, "written_at": time.time(), "keys": keys}
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        descriptor, temporary = tempfile.mkstemp(dir=self._path.parent, prefix=f".{self._path.name}.")  # mode 0600
+        try:
+            with os.fdopen(descriptor, "w", encoding="ascii") as file:
+                json.dump(record, file, indent=1)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, self._path)
+        except BaseException:
+            os.unlink(temporary)
+            raise

@@ -1,0 +1,174 @@
+"""A key that a session keeps and only its owner writes: its name, its requests, and the news of its deletion."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+from kvserver.proto import kv_pb2, rpc_pb2
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import fence
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState
+from recipes.client.session import Attempts, Session
+from recipes.client.txn import Compare
+from recipes.client.watch import Subscription, WatchSink, WatchSpec
+from recipes.errors import (
+    ClientError,
+    CompactedError,
+)
+
+Wake: TypeAlias = Callable[[ClientError | None], None]
+"""Is told that something has happened, or why nothing more can be told."""
+
+FOLLOW_AFTER_SECONDS = 0.05
+"""When the watch of the key begins, from its creation on. Most locks are released sooner, and need none."""
+
+UNIQUE_BYTES = 6
+"""Random bytes in a contender's key: two tasks of one session have different keys."""
+
+
+_CREATE = rpc_pb2.Compare.CREATE
+
+
+class LeasedKey:
+    """The key ``<prefix><lease hex>-<unique id>``.
+
+    Args:
+        client: The client, with the namespace in which the prefix is.
+        prefix: What the key begins with.
+        session: What keeps the key alive.
+        value: The key's value.
+
+    Attributes:
+        key: The key, relative to the client's namespace.
+        token: The key's create revision; 0 before it is known to exist.
+        deleted: Whether the key was seen to be deleted by somebody else, or with its lease.
+    """
+
+    def __init__(self, client: Client, prefix: bytes, session: Session, value: str | bytes) -> None:
+        self._client = client
+        self._session = session
+        self._value = to_bytes(value)
+        self._lease_id = session._unnamed_lease_id()
+        self._timer: asyncio.TimerHandle | None = None
+        self._own: Subscription | None = None
+        self._on_deleted: Callable[[], None] | None = None
+        self._checking: asyncio.Task[None] | None = None
+        self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
+        self.token = 0
+        self.deleted = False
+
+    @property
+    def _full_key(self) -> bytes:
+        return self._client.namespace + self.key
+
+    def guard(self) -> Compare:
+        """Return the condition that the key still exists: the fence for a txn."""
+        return fence(self._client, self.key, self.token)
+
+    # requests; hot, so they are built in place: the benchmark's rows for locks cover them
+
+    def _if_unchanged(self) -> rpc_pb2.TxnRequest:
+        """Return a txn with the condition that the key's create revision is the token."""
+        request = rpc_pb2.TxnRequest()
+        request.compare.add(target=_CREATE, key=self._full_key, create_revision=self.token)
+        return request
+
+    def _with_put(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnRequest:
+        """Return the txn, which now also writes the key if its conditions hold."""
+        put = request.success.add().request_put
+        put.key, put.value, put.lease = self._full_key, self._value, self._lease_id
+        return request
+
+    # following
+
+    def _follow(self, revision: int) -> None:
+        """Notice a deletion after ``revision``, at which the key exists."""
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(FOLLOW_AFTER_SECONDS, self._watch, revision)
+
+    def _watch(self, revision: int) -> None:
+        watches = self._client._core.watches
+        if not watches.closed and not self.deleted:
+            watches.saw_listing(revision, None)
+            spec = WatchSpec(self._full_key, puts=False)
+            self._own = watches.add(spec, WakeSink(self._own_key_event), start_revision=revision + 1)
+
+    def _unfollow(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._own is not None:
+            self._own.close()
+        if self._checking is not None:
+            self._checking.cancel()
+        self._timer = self._own = self._checking = None
+
+    def stop_following(self) -> None:
+        """Tell nobody of a deletion any more."""
+        self._on_deleted = None
+        self._unfollow()
+
+    def on_deleted(self, callback: Callable[[], None]) -> None:
+        """Have ``callback()`` called once when somebody else deletes the key, or its lease ends."""
+        self._on_deleted = callback
+        if self.deleted:
+            callback()
+
+    def _own_key_event(self, error: ClientError | None) -> None:
+        if error is None:
+            self._own_key_gone()
+        elif isinstance(error, CompactedError) and self._checking is None:
+            self._checking = asyncio.get_running_loop().create_task(self._check_own_key())
+
+    async def _check_own_key(self) -> None:
+        """Look, then watch from there: the watch of this contender's key was compacted away."""
+        try:
+            revision = await self.confirm()
+            if revision and not self.deleted and self._own is not None:
+                self._watch(revision)
+        finally:
+            self._checking = None
+
+    async def confirm(self) -> int:
+        """Read whether the key is still there, since its watch may lag behind; afterwards ``deleted`` is right.
+
+        Outages are waited out. Return the revision of the reading, 0 when the session ended before.
+        """
+        attempts = Attempts(self._session, self.key)
+        while self._session.state is not SessionState.LOST:
+            try:
+                result = await self._client.range(self.key, keys_only=True, timeout=attempts.timeout)
+            except ClientError as error:
+                await attempts.after(error)
+                continue
+            if result.first is None or result.first.create_revision != self.token:
+                self._own_key_gone()
+            return result.revision
+        return 0
+
+    def _own_key_gone(self) -> None:
+        self.deleted = True
+        if self._own is not None:  # the key never comes back, and who lost it may never release it
+            self._own.close()
+        if self._on_deleted is not None:
+            callback, self._on_deleted = self._on_deleted, None
+            callback()
+
+
+class WakeSink(WatchSink):
+    """A watch that calls ``callback(None)`` at each event, or ``callback(error)`` at its end."""
+
+    __slots__ = ("_callback",)
+
+    def __init__(self, callback: Wake) -> None:
+        self._callback = callback
+
+    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
+        if events:
+            self._callback(None)
+
+    def on_failed(self, error: ClientError) -> None:
+        self._callback(error)

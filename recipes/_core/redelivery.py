@@ -1,0 +1,29 @@
+"""What queues, cron jobs and consumer groups share when a handler fails: the backoff, and oversized dead letters."""
+
+from __future__ import annotations
+
+from kvserver.errors import RequestTooLargeError
+from recipes.errors import ClientError
+
+RETRY_FACTOR = 4
+"""The factor by which the delay before the next attempt grows with each failure."""
+
+RETRY_SECONDS_MAX = 3600.0
+"""The longest delay before the next attempt."""
+
+
+def retry_seconds(first: float, tries: int) -> float:
+    """Return the delay after so many failed attempts.
+
+    >>> [retry_seconds(5, tries) for tries in (1, 2, 3, 4, 9)]
+    [5, 20, 80, 320, 3600.0]
+    """
+    factor: int = RETRY_FACTOR ** min(tries - 1, 16)
+    return min(first * factor, max(first, RETRY_SECONDS_MAX))
+
+
+def is_too_large(error: BaseException) -> bool:
+    """Return whether the server, or gRPC in front of it, rejected a request for its size."""
+    return isinstance(error, ClientError) and (
+        error.message == RequestTooLargeError.message or "larger than max" in error.message
+    )

@@ -1,0 +1,64 @@
+"""Ending the library's last tasks when the application's loop ends, also if nobody closed the client.
+
+``asyncio.run`` cancels every task once. A task that is begun during that cleanup, to give something back or to follow
+again, stays pending, and is reported with tracebacks behind the program's own error. After the tasks ``asyncio.run``
+closes asynchronous generators, which is the only notice of its end that a loop gives. So one generator waits for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from weakref import WeakValueDictionary
+
+from recipes.client.background import CLEANUP_ROUNDS
+from recipes.client.background_cleanup import CUT_OFF
+
+ROUND_SECONDS_MAX = 0.2
+"""How long cancelled tasks may take to end before they are cancelled again."""
+
+_sweepers: WeakValueDictionary[asyncio.AbstractEventLoop, AsyncGenerator[None]] = WeakValueDictionary()
+
+
+def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
+    """Have the library's tasks ended with the running loop, as long as somebody keeps what this returns."""
+    sweeper = _sweepers.get(loop)
+    if sweeper is None:
+        sweeper = _sweepers[loop] = _sweeper()
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(finalizer=lambda _: None)  # being collected is not the end of the loop
+        try:
+            with suppress(StopIteration):
+                sweeper.asend(None).send(None)
+        finally:
+            sys.set_asyncgen_hooks(*hooks)
+    return sweeper
+
+
+async def _sweeper() -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        await _sweep()
+
+
+async def _sweep() -> None:
+    this = asyncio.current_task()
+    assert this is not None
+    # Other generators are being closed beside this one, and may need the client to give back what they hold.
+    if closing := [task for task in asyncio.all_tasks() - {this} if type(task.get_coro()) is type(this.get_coro())]:
+        await asyncio.wait(closing)
+    for _ in range(CLEANUP_ROUNDS):
+        tasks = list(filter(_is_ours, asyncio.all_tasks()))
+        if not tasks:
+            return
+        for task in tasks:
+            task.cancel(CUT_OFF)
+        await asyncio.wait(tasks, timeout=ROUND_SECONDS_MAX)
+
+
+def _is_ours(task: asyncio.Task[object]) -> bool:
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return frame is not None and str(frame.f_globals.get("__name__")).startswith("recipes.")

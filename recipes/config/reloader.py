@@ -1,0 +1,485 @@
+"""Following a configuration: what is stored becomes what is in force, whole and valid, or is refused.
+
+Everything is read at one revision, parsed, validated against the model, and only then swapped in. What does not parse
+or validate is refused, counted and reported, and the last good configuration stays in force.
+
+Two mirrors are followed: the document, and the staged release beside it. Both end in one txn when a release is promoted
+or aborted, but their events may arrive one after the other. So when the staged release has gone, the document is read
+again before anything is applied: an instance never falls back to the old one in between.
+
+When the servers come back with another store (wiped, or restored from a backup), the mirrors list it anew, and what it
+has is applied like any other change. So an older configuration comes into force; one that is invalid, or missing while
+there is no default or ``on_deleted="keep"``, is refused.
+
+A program starts whenever there is anything to start with: when the configuration in force is invalid, with the newest
+valid version that the store or the cache has; when no server can be reached, with the cache; else with the default.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Generic, Literal, Self
+
+from kvserver.proto import kv_pb2
+from recipes._base.arguments import duration
+from recipes._base.callables import tell
+from recipes._base.lifecycle import Condition, Openable
+from recipes._core.file_cache import FileCache, Snapshot, State
+from recipes._core.prefix_mirror import Change, Mirror
+from recipes.client.background import call_user_code
+from recipes.client.client import Client
+from recipes.client.forking import keep, tell_after_fork
+from recipes.client.idempotent_writes import shielded
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.retry import Retry
+from recipes.client.txn import Compare, ModRevision
+from recipes.client.types import Json
+from recipes.config.binding import Binding, Model, Usable, raw_of
+from recipes.config.callbacks import Callbacks
+from recipes.config.document import DocumentFormat, Raw
+from recipes.config.fallback import newest_valid
+from recipes.config.records import decode_staged
+from recipes.config.reports import Reports
+from recipes.config.schema import problems
+from recipes.config.store import ConfigStore
+from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError
+
+logger = logging.getLogger("recipes.config.follower")
+
+
+class Follower(Openable, Generic[Model]):
+    """The working half of :class:`~recipes.config.hot_config.HotConfig`; the arguments are those."""
+
+    def __init__(
+        self,
+        client: Client,
+        store: ConfigStore,
+        binding: Binding[Model],
+        format: DocumentFormat | None,
+        *,
+        default: Model | None,
+        cache: str | Path | None,
+        labels: Mapping[str, str],
+        instance: str,
+        debounce: float | timedelta,
+        debounce_max: float | timedelta,
+        resync: float | timedelta,
+        store_schema: bool,
+        on_deleted: Literal["default", "keep"],
+    ) -> None:
+        if on_deleted not in ("default", "keep"):
+            raise ValueError(f'on_deleted={on_deleted!r}: give "default" or "keep"')
+        self._keeps = on_deleted == "keep"
+        self._was_stored = False  # so that a missing configuration is one that was deleted
+        self._debounce = duration("debounce", debounce, zero=True)
+        self._debounce_max = duration("debounce_max", debounce_max)
+        self._resync = duration("resync", resync)
+        self._format = format
+        self._binding = binding
+        self.store = store
+        self.refused = 0
+        self.last_error: ConfigInvalidError | None = None
+        self.unknown_fields: dict[str, str] = {}
+        self._key = key = store.key
+        self._default = default
+        self._labels = labels
+        self._instance = instance
+        self._reports = Reports(client, key, self._instance, binding.shared_schema() if store_schema else None)
+        self._rng = random.Random()
+        self._current: Model | None = None
+        self._version = 0
+        self._is_staged = False
+        self._applied: Usable[Model] | None = None
+        self._is_outdated = False  # the mirrors have changed since they were last read
+        self._applying: asyncio.Task[None] | None = None
+        self._refused_release = 0
+        self._began_without_servers = False
+        self._callbacks: Callbacks[Model] = Callbacks(key)
+        self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
+        self._condition = Condition()
+        self._burst_since: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._catching_up: asyncio.Task[None] | None = None
+        prefix = to_bytes(f"{key}/" if format is None else key)
+        staged = to_bytes(f"{key}@staged")
+        self._prefix = client.namespace + prefix
+        self._staged_key = client.namespace + staged
+        self._cache = FileCache(cache, self._prefix) if cache is not None else None
+        self._client = client
+        self._mirror = Mirror(
+            client,
+            prefix,
+            on_change=self._on_document_change,
+            on_failed=self._on_mirror_failed,
+            single=format is not None,
+        )
+        self._release = Mirror(
+            client, staged, on_change=self._on_release_change, on_failed=self._on_mirror_failed, single=True
+        )
+        tell_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Go on in a forked child: the mirrors follow by themselves, the tasks are the parent's."""
+        keep((self._tasks, self._timer, self._catching_up, self._applying))
+        self._applying = None
+        self._callbacks.forget()
+        is_open = bool(self._tasks)
+        self._tasks, self._timer, self._burst_since, self._catching_up = [], None, None, None
+        if is_open:
+            self._client._core.resume_in_child(self._resume)
+
+    def _resume(self) -> None:
+        self._start_tasks()
+        self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+
+    # what the mirrors tell
+
+    def _on_document_change(self, changes: list[Change]) -> None:
+        self._apply_soon()
+
+    def _on_release_change(self, changes: list[Change]) -> None:
+        if not self._tasks:
+            self._is_outdated = True  # open() applies it
+            return
+        gone = max((change.revision for change in changes if change.new is None), default=0)
+        if gone > self._mirror.revision:
+            if self._catching_up is None:
+                self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+            return
+        self._apply_soon()
+
+    async def _catch_up(self) -> None:
+        """Read the document at least as new as the end of the staged release, then apply."""
+        retry = Retry(logger, f"configuration {self._key}")
+        while self._release.revision > self._mirror.revision:
+            try:
+                await self._mirror.resync()
+            except ClientError as error:
+                await retry.backoff(error)
+            else:
+                if self._release.revision > self._mirror.revision:  # another store
+                    await retry.backoff()
+        self._catching_up = None
+        self._apply_soon()
+
+    def _on_mirror_failed(self, error: ClientError) -> None:
+        logger.log(self._mirror.end_level, "configuration %s is not followed any more: %s", self._key, error)
+
+    def _apply_soon(self) -> None:
+        if not self._tasks or self._catching_up is not None:
+            self._is_outdated = True
+            return
+        loop = asyncio.get_running_loop()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._debounce <= 0:
+            self._start_applying()
+            return
+        if self._burst_since is None:
+            self._burst_since = loop.time()
+        delay = min(self._debounce, max(0.0, self._burst_since + self._debounce_max - loop.time()))
+        self._timer = loop.call_later(delay, self._start_applying)
+
+    # applying
+
+    def _start_applying(self) -> None:
+        self._timer = self._burst_since = None
+        self._is_outdated = True
+        if self._applying is None or self._applying.done():
+            self._applying = asyncio.get_running_loop().create_task(self._apply_until_current())
+
+    async def _apply_until_current(self) -> None:
+        while self._is_outdated and self._catching_up is None:
+            await self._apply()
+
+    async def _apply(self) -> None:
+        """Parse what the mirrors have, and swap it in or refuse it. They may move on while it is validated."""
+        self._is_outdated = False
+        document, release, revision = dict(self._mirror.state), dict(self._release.state), self._mirror.revision
+        self._was_stored |= bool(document)
+        staged = await self._read_release(release)
+        try:
+            self._take(staged or await self._read(document), {**document, **release}, staged=staged is not None)
+        except ConfigInvalidError as error:
+            error.mod_revision = newest_revision(document)
+            if self._current is None:
+                raise
+            self._refuse_document(error)
+            if self._began_without_servers and revision:
+                self._tasks.append(asyncio.get_running_loop().create_task(self._improve(error)))
+        if revision and staged is None:
+            self._began_without_servers = False
+        self._condition.notify_all()
+
+    async def _read_release(self, state: State) -> Usable[Model] | None:
+        """Return the staged release if there is a valid one for this instance."""
+        item = state.get(self._staged_key)
+        if item is None or item.mod_revision == self._refused_release:
+            return None
+        try:
+            release = decode_staged(item.value, item.mod_revision)
+            if not release.audience.includes(self._key, self._instance, self._labels):
+                return None
+            return await self._load(raw_of(release.document, self._format), item.mod_revision)
+        except (ValueError, TypeError, KeyError, ConfigInvalidError) as error:
+            self._refused_release = item.mod_revision
+            reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
+            unchanged = ModRevision(f"{self._key}@staged") == item.mod_revision
+            self._reports.refuse(item.mod_revision, reason, unchanged, None, None)
+            message = f"the staged release of {self._key} is invalid: {reason}"
+            self._refuse(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))
+            return None
+
+    async def _improve(self, error: ConfigInvalidError) -> None:
+        """Take a newer version than the one with which the program began while no server could be reached."""
+        await self._fall_back()
+        if self.last_error is error:
+            self._report_document(error)
+        self._condition.notify_all()
+
+    async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
+        """Return the newest valid version that the store or the cache has, None when they have none.
+
+        Args:
+            cached: What was in force before this process began.
+        """
+        found = None
+        if self._mirror.revision:  # else no server can be reached
+            raw, active = self._raw(self._mirror.state), newest_revision(self._mirror.state)
+            found = await newest_valid(self._client, self.store, self._binding, self._format, raw, active)
+        if cached is not None:
+            document = {key: item for key, item in cached.state.items() if key != self._staged_key}
+            raw, version = self._raw(document), newest_revision(document)
+            if raw and (found is None or version > found.version):
+                with suppress(ConfigInvalidError):
+                    found = await call_user_code(self._binding.load, raw, version)
+        return found
+
+    async def _fall_back(self, cached: Snapshot | None = None) -> bool:
+        """Use what :meth:`_last_good` returns, else the default; return whether there is any."""
+        found = await self._last_good(cached)
+        if found is None and self._default is not None:
+            found = Usable(self._default, {}, 0)
+        if found is None or (self._current is not None and found.version <= self._version):
+            return self._current is not None
+        what = f"version {found.version}" if found.version else "the default"
+        logger.warning("configuration %s: falling back to %s", self._key, what)
+        error = self.last_error
+        kept = {
+            self._prefix + key: kv_pb2.KeyValue(key=self._prefix + key, value=value, mod_revision=found.version)
+            for key, value in found.raw.items()
+        }
+        self._take(found, {**kept, **self._release.state}, staged=False)
+        self.last_error = error
+        return True
+
+    def _raw(self, state: State) -> Raw:
+        return {key[len(self._prefix) :]: item.value for key, item in state.items()}
+
+    async def _read(self, state: State) -> Usable[Model]:
+        """Return the configuration that a state of the document's keys holds.
+
+        Raises:
+            ConfigInvalidError: it holds none that is valid.
+        """
+        raw = self._raw(state)
+        if raw or (self._applied is not None and not self._applied.raw):
+            return await self._load(raw, newest_revision(state))
+        if self._keeps and self._was_stored:
+            raise ConfigInvalidError(f"{self._key} was deleted: publish it again", reason="it was deleted")
+        if self._default is not None:
+            return Usable(self._default, raw, 0)
+        raise ConfigInvalidError(
+            f"there is no configuration at {self._key}: store one, or give default=", reason="it does not exist"
+        )
+
+    async def _load(self, raw: Raw, version: int) -> Usable[Model]:
+        if self._applied is not None and raw == self._applied.raw:  # back to what is active
+            return replace(self._applied, version=version)
+        loaded = await call_user_code(self._binding.load, raw, version)
+        if reason := "; ".join(loaded.new_errors(self._applied)):
+            raise ConfigInvalidError(f"{self._key} is ambiguous: {reason}", reason=reason)
+        return loaded
+
+    def _take(self, new: Usable[Model], state: State, *, staged: bool) -> None:
+        """Activate a configuration.
+
+        Args:
+            new: The configuration.
+            state: The keys of the document and the staged release, for the cache.
+            staged: Whether it is the staged release.
+        """
+        old, self._applied = self._applied, new
+        if old is not None and old.raw and not new.raw and self._was_stored:
+            logger.warning(
+                'configuration %s was deleted: the default is in force; on_deleted="keep" keeps the last good one',
+                self._key,
+            )
+        self._current = new.model
+        self._version = new.version
+        self._is_staged = staged
+        self.unknown_fields = new.unknown_fields
+        if not self._refused_release or self._refused_release not in _versions(self._release.state):
+            self.last_error = None
+        self._log_mistakes(new, old)
+        if self._cache is not None:
+            self._cache.save(state)
+        if old is not None and old.model != new.model:
+            suffix = " (staged)" if staged else ""
+            logger.info("configuration %s: version %d is in force%s", self._key, new.version, suffix)
+            self._callbacks.tell(old.model, new.model)
+
+    def _log_mistakes(self, new: Usable[Model], old: Usable[Model] | None) -> None:
+        """Log what is valid, and probably not meant."""
+        if new.raw.get(b"", b"-").strip() == b"":
+            logger.warning("configuration %s: the document is empty, so every field has its default", self._key)
+        for name, meant in new.unknown_fields.items():
+            if old is None or name not in old.unknown_fields:
+                hint = f": did you mean {meant!r}?" if meant else ""
+                logger.warning("configuration %s: %r is no field and has no effect%s", self._key, name, hint)
+        for note in (*new.notes.warnings, *new.new_errors(old)):
+            if old is None or note not in old.notes.warnings:
+                logger.warning("configuration %s uses an ambiguous value: %s", self._key, note)
+
+    def _fits(self, schema: Mapping[str, Json]) -> bool:
+        """Return whether a schema accepts the active configuration."""
+        if self._applied is None or not self._applied.raw:
+            return True
+        return not problems(self._binding.plain(self._applied.raw), schema, is_yaml=self._format == "yaml")
+
+    def _unchanged(self, version: int) -> Compare:
+        """Return the condition that the configuration in force is still this version."""
+        if self._format is None:
+            return ModRevision(f"{self._key}/", prefix=True) < version + 1
+        return ModRevision(self._key) == version
+
+    def _refuse_document(self, error: ConfigInvalidError) -> None:
+        self._report_document(error)
+        self._refuse(error)
+
+    def _report_document(self, error: ConfigInvalidError) -> None:
+        """Store that the active version is rejected, and what is used instead, for editors and starting processes."""
+        used = self._applied
+        is_shared = used is not None and not self._is_staged and 0 < used.version <= self._mirror.revision
+        kept = (used.raw, used.version) if used is not None and is_shared else None
+        if version := error.mod_revision:
+            self._reports.refuse(version, error.reason, self._unchanged(version), self._version, kept)
+
+    def _refuse(self, error: ConfigInvalidError) -> None:
+        """Keep the current configuration, and notify the program."""
+        self.refused += 1
+        self.last_error = error
+        logger.error("configuration refused: %s; the last good one stays", error)
+        for callback in list(self._invalid_callbacks):
+            tell(f"configuration {self._key}: an on_invalid callback", callback, error)
+
+    async def _resync_for_ever(self) -> None:
+        while True:
+            await asyncio.sleep(self._resync * (0.5 + self._rng.random()))
+            try:
+                await self._release.resync()
+                await self._mirror.resync()
+            except ClientError as error:
+                logger.info("configuration %s: %s", self._key, error)
+
+    # life
+
+    async def open(self) -> Self:
+        """Read the configuration and begin to follow it.
+
+        Raises:
+            ConfigInvalidError: there is none that is valid, neither stored nor cached, and no default.
+            ClientError: the servers could not be asked, and there is neither a cache nor a default.
+        """
+        cached = None if self._cache is None else self._cache.load()
+        try:
+            # In this order: a release promoted in between is seen in the document.
+            cached = await self._start(self._release, cached)
+            cached = await self._start(self._mirror, cached)
+            self._began_without_servers = self._mirror.revision == 0
+            if self._keeps and not self._mirror.state:
+                self._was_stored = await self._last_good(cached) is not None
+            try:
+                await self._apply()
+            except ConfigInvalidError as error:
+                if not await self._fall_back(cached):
+                    if self._mirror.state:
+                        namespace = to_text(self._client.namespace)
+                        options = f"--namespace {namespace} " if namespace else ""
+                        error.add_note(
+                            f"Store a valid one first: `kvctl config history {options}{self._key}` lists the versions, "
+                            f"`kvctl config rollback {options}{self._key} VERSION` goes back to one."
+                        )
+                    raise
+                self._refuse_document(error)
+        except BaseException:
+            await shielded(self._stop())
+            raise
+        self._start_tasks()
+        if self._is_outdated:
+            self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+        return self
+
+    async def _start(self, mirror: Mirror, cached: Snapshot | None) -> Snapshot | None:
+        """Begin to follow; return what to begin with when no server can be reached."""
+        is_release = mirror is self._release
+        may_answer = is_release or self._release.revision > 0
+        try:
+            await mirror.start(_part(cached, self._staged_key, is_release=is_release), wait=may_answer)
+        except (UnavailableError, DeadlineExceededError) as error:
+            if self._default is None:
+                raise
+            logger.warning("configuration %s: %s; starting with the default", self._key, error)
+            cached = Snapshot({}, 0.0)
+            await mirror.start(cached, wait=False)
+        return cached
+
+    def _start_tasks(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._callbacks.start()
+        self._tasks = [loop.create_task(run) for run in (self._resync_for_ever(), self._reports.run(self._fits))]
+
+    async def close(self) -> None:
+        """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
+        for pending in (self._timer, self._applying):
+            if pending is not None:
+                pending.cancel()
+        await shielded(self._stop())
+
+    async def _stop(self) -> None:
+        await self._release.close()
+        await self._mirror.close()
+        tasks, self._tasks = self._tasks, []
+        tasks += [task for task in (self._catching_up, self._applying) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await self._callbacks.close()
+        if tasks:
+            await asyncio.wait(tasks)
+        if self._cache is not None:
+            await self._cache.close()
+
+
+def _part(cached: Snapshot | None, release: bytes, *, is_release: bool) -> Snapshot | None:
+    """Return what a cache has of the staged release, or all but that."""
+    if cached is None:
+        return None
+    state = {key: item for key, item in cached.state.items() if (key == release) is is_release}
+    return Snapshot(state, cached.age_seconds)
+
+
+def newest_revision(state: Mapping[bytes, kv_pb2.KeyValue]) -> int:
+    return max(_versions(state), default=0)
+
+
+def _versions(state: Mapping[bytes, kv_pb2.KeyValue]) -> list[int]:
+    return [item.mod_revision for item in state.values()]

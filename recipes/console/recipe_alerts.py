@@ -1,0 +1,179 @@
+"""What applications keep in the store, namespace by namespace, and what of it needs attention."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+from recipes._base.instance import Status
+from recipes.console.cluster_alerts import Concern
+from recipes.console.formatting import length, many
+from recipes.console.request_context import Visit
+from recipes.inventory import growth, statistics
+from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.live_catalog import Survey
+from recipes.jobs.cron.missed_runs import MISSED
+from recipes.pubsub.subscriber import TopicKeys
+
+PAGES = {
+    RecipeKind.SERVICE: "/services",
+    RecipeKind.LOCK: "/locks",
+    RecipeKind.CONFIGURATION: "/configurations",
+    RecipeKind.QUEUE: "/queues",
+    RecipeKind.POOL: "/work",
+    RecipeKind.TOPIC: "/topics",
+    RecipeKind.TIMETABLE: "/timetables",
+    RecipeKind.PARTITIONS: "/partitions",
+}
+
+ANYWHERE = (RecipeKind.LOCK, RecipeKind.CONFIGURATION)
+"""Their keys do not tell where a namespace ends. They count for the longest one that is known otherwise."""
+
+GONE_SECONDS = 3600.0
+"""For how long a service is a concern after its last instance went: it may have been ended on purpose."""
+
+RETENTION_WARNING = 0.5
+"""The fraction of a topic's retention from which a consumer group's lag is a concern."""
+
+NAMESPACES_MAX = 30
+"""Namespaces that a page names."""
+
+REASON_CHARS_MAX = 200
+"""What the overview shows of why a configuration was refused."""
+
+
+def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:
+    """Return what each namespace has that begins with ``below``: for each kind its page, and how much there is."""
+    found = [one for kind in PAGES for one in _below(catalog, kind, below) if not (one.is_empty or one.is_inner)]
+    known = {below, *(one.namespace for one in found if one.kind not in ANYWHERE)}
+    lengths = sorted({len(namespace) for namespace in known}, reverse=True)
+    counts: defaultdict[str, Counter[RecipeKind]] = defaultdict(Counter)
+    instances: Counter[str] = Counter()
+    for one in found:
+        namespace = one.namespace
+        if one.kind in ANYWHERE:
+            namespace = next(one.name[:end] for end in lengths if one.name[:end] in known)
+        elif one.kind is RecipeKind.SERVICE:
+            instances[namespace] += len(one.parts["instances"])
+        counts[namespace][one.kind] += 1
+
+    def words(namespace: str, kind: RecipeKind) -> str:
+        text = kind.counted(counts[namespace][kind])
+        return f"{text}, {many(instances[namespace], 'instance')}" if kind is RecipeKind.SERVICE else text
+
+    return {name: [(PAGES[kind], words(name, kind)) for kind in counts[name]] for name in sorted(counts)}
+
+
+async def elsewhere(visit: Visit, kind: RecipeKind) -> list[tuple[str, str]]:
+    """Return the other namespaces that have things of a kind, each with how many; for a page that has none."""
+    survey = await visit.visitor.survey.current()
+    counts = Counter() if survey.problem else survey.catalog.namespaces(kind)
+    return [(name, kind.counted(count)) for name, count in counts.items() if name != visit.namespace][:NAMESPACES_MAX]
+
+
+def application_concerns(survey: Survey, below: str, now: float) -> list[Concern]:
+    """Return what needs attention in the namespaces that begin with ``below``."""
+    if not survey.tried.is_set():
+        return []
+    if survey.problem:
+        return [
+            Concern("warn", "How applications are doing is not known", f"Their keys cannot be read: {survey.problem}.")
+        ]
+    return [
+        *_services(survey.catalog, below, now),
+        *_configurations(survey, below),
+        *_retention(survey.catalog, below, now),
+        *_failures(survey.catalog, below),
+        *_growth(survey.catalog, below, now),
+    ]
+
+
+def _below(catalog: Catalog, kind: RecipeKind, below: str) -> list[Resource]:
+    return [one for one in catalog.all(kind) if (one.name if kind in ANYWHERE else one.namespace).startswith(below)]
+
+
+def _name(resource: Resource) -> str:
+    return f"{resource.name} of {resource.namespace}" if resource.namespace else resource.name
+
+
+def _about(resource: Resource, argument: str, what: str, advice: str) -> Concern:
+    return Concern("warn", what, advice, PAGES[resource.kind], {"in": resource.namespace, argument: resource.name})
+
+
+def _services(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for service in _below(catalog, RecipeKind.SERVICE, below):
+        counts = statistics.instances_by_status(service)
+        if counts and not counts[Status.UP.value]:
+            states = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
+            advice = f"No instance takes calls ({states}). Mend what fails their check, or bring one back."
+            yield _about(service, "service", f"Service {_name(service)} is not up", advice)
+        elif not counts and (left := service.released_at + GONE_SECONDS - now) > 0:
+            advice = f"Start one. If it was ended on purpose, this goes in {length(left)}."
+            yield Concern("warn", f"Service {_name(service)} has no instance left", advice)
+
+
+def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
+    for key, refused in sorted(survey.refused.items()):
+        if key.startswith(below):
+            reason = refused.refusals[0].reason[:REASON_CHARS_MAX].rstrip(".")
+            yield Concern(
+                "warn",
+                f"{many(len(refused.refusals), 'process', 'processes')} rejected the configuration {key}",
+                f"{reason}. Publish a version that fits, or put an earlier one back.",
+                PAGES[RecipeKind.CONFIGURATION],
+                {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},
+            )
+
+
+def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group in sorted(topic.backlog.lags):
+            if lost := statistics.lost_messages(topic, group):
+                key = shlex.quote(topic.namespace + TopicKeys(topic.name).lost(group))
+                advice = f"Retention deleted them before they were handled. “kvctl del {key}” resets the count."
+                yield _about(topic, "topic", f"Group {group} lost {many(lost, 'message')} in {_name(topic)}", advice)
+            if (used := statistics.retention_used(topic, group, now)) > RETENTION_WARNING:
+                advice = f"Its lag is {used:.0%} of the topic's retention. Start more members, or raise the retention."
+                yield _about(topic, "topic", f"Group {group} is about to lose messages in {_name(topic)}", advice)
+
+
+def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
+    for queue in _below(catalog, RecipeKind.QUEUE, below):
+        if (dead := queue.backlog.items.failed) and not queue.backlog.kept.is_unbounded:
+            advice = "See why, then put back or drop what failed."
+            yield _about(queue, "queue", f"{many(dead, 'item')} failed in {_name(queue)}", advice)
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group, (dead, is_unbounded) in sorted(topic.backlog.dead.items()):
+            if is_unbounded:
+                continue
+            words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
+            advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
+            yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)
+    for job in _below(catalog, RecipeKind.TIMETABLE, below):
+        if [run.state for run in statistics.outcomes(job)[-1:]] == [MISSED]:
+            advice = "No process was available in time. Run it yourself if needed; this clears with the next run."
+            yield _about(job, "job", f"The last run of {_name(job)} was missed", advice)
+        elif statistics.last_run_failed(job):
+            advice = "See which process ran it, and read its log. This goes with the next good run."
+            yield _about(job, "job", f"The last run of {_name(job)} failed", advice)
+
+
+def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+    for pool in _below(catalog, RecipeKind.POOL, below):
+        for found in growth.of_results(pool.namespace, pool.name, pool.backlog.kept):
+            yield _about(pool, "pool", *found)
+    for queue in _below(catalog, RecipeKind.QUEUE, below):
+        for found in growth.of_dead_items(queue.namespace, queue.name, queue.backlog.kept):
+            yield _about(queue, "queue", *found)
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group, dead in sorted(topic.backlog.dead.items()):
+            for found in growth.of_dead_messages(topic.namespace, topic.name, group, dead):
+                yield _about(topic, "topic", *found)
+        for group, lag in sorted(topic.backlog.lags.items()):
+            shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, f"{topic.name}@{group}")
+            if shards is None or not shards.parts["claims"]:  # each member is a candidate for its leader
+                seconds = statistics.lag_seconds(topic, group, now)
+                for found in growth.of_memberless_group(topic.namespace, topic.name, group, lag, seconds):
+                    yield _about(topic, "topic", *found)

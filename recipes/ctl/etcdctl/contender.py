@@ -1,0 +1,209 @@
+"""What ``lock`` and ``elect`` share: a session, and a contender that waits for its turn and then holds.
+
+The keys are those of Go's concurrency package: ``<name>/<lease id in hex>``; whose key has the lowest create revision
+owns. So etcdctl, Go programs, kvctl and the recipes exclude each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+from contextlib import suppress
+
+from kvserver.errors import PermissionDeniedError
+from kvserver.proto import rpc_pb2
+from recipes._base.arguments import author
+from recipes.client.client import Client
+from recipes.client.core import Core
+from recipes.client.endpoints import Endpoint
+from recipes.client.session import TTL_SECONDS_MIN, Session
+from recipes.client.settings import ChannelConfig, SocketFile
+from recipes.client.tls import Tls, offer_http2
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError
+from recipes.ctl.core.invocation import Invocation
+from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
+from recipes.ctl.process.child import ProgramStartError
+from recipes.ctl.process.supervisor import TOKEN_VARIABLE, StoppedBySignalError, Supervisor, first_of
+from recipes.ctl.process.system import WatchdogLink
+from recipes.errors import ClientError, SessionLostError
+from recipes.locks.contender import Contender
+from recipes.locks.fencing import Held
+from recipes.locks.leased_range import oldest_leased
+from recipes.locks.wait_rules import Exclusive
+
+LOST_TEXT = "session expired"
+
+EXIT_PROGRAM_SIGNALLED = 255
+"""As etcdctl's."""
+
+
+class Turn:
+    """A place in the queue of the name that is the first argument, and what is done when its turn has come.
+
+    Args:
+        invocation: The command.
+        value: The key's value; None for who runs this process, which is stored but not printed, as etcdctl prints none.
+        program: What is run; without one the key is printed and held until a signal.
+        link: The watchdog that ends the program in time; without one the program is run as etcdctl does.
+    """
+
+    def __init__(self, invocation: Invocation, value: bytes | None, program: list[str], link: WatchdogLink | None):
+        self._invocation = invocation
+        self._value = value
+        self._program = program
+        self._link = link
+        self._what = "lock" if invocation.command.name == "lock" else "leadership"
+
+    def take(self) -> None:
+        """Wait for the name, use it, and revoke the lease.
+
+        Raises:
+            CommandError: the servers refused, the name was not free or was lost, the program failed, or a signal ended
+                the waiting.
+        """
+        invocation = self._invocation
+        try:
+            invocation.client().reach(invocation.timeout)
+            config = _config(invocation)
+            with invocation.background_log():
+                asyncio.run(self._take(config))
+        except StoppedBySignalError:
+            raise CommandError(EXIT_ERROR, CANCELLED_TEXT) from None
+        except SessionLostError:
+            raise CommandError(EXIT_ERROR, LOST_TEXT) from None
+        except ClientError as error:
+            before, denied, hint = error.message.partition(PermissionDeniedError.message)
+            invocation.client().missing_right = hint.removeprefix(": ")
+            raise CommandError(EXIT_ERROR, str(CallError(error.code, denied or before))) from None
+        except (CallError, ValueError) as error:
+            raise CommandError(EXIT_ERROR, str(error)) from None
+
+    async def _take(self, config: ChannelConfig) -> None:
+        async with (
+            Supervisor(self._invocation, link=self._link) as programs,
+            Client(_core=Core(config, random.Random())) as client,
+        ):
+            session = Session(client, ttl=max(self._invocation.flags.number("ttl"), TTL_SECONDS_MIN), tied_to_loop=True)
+            try:
+                held, answer, revision = await programs.unless_stopped(self._acquire(session))
+                if self._program:
+                    environ = {"ETCD_LOCK_KEY": os.fsdecode(answer.kvs[0].key), "ETCD_LOCK_REV": str(revision)}
+                    await self._run(programs, held, environ)
+                else:
+                    await self._hold(programs, held, answer)
+            finally:
+                await session.close()
+
+    async def _acquire(self, session: Session) -> tuple[Held, rpc_pb2.RangeResponse, int]:
+        """Return what is held, its key as it was read then, and the revision at which it was seen to own."""
+        flags, name = self._invocation.flags, self._invocation.args[0]
+        deadline = asyncio.get_running_loop().time() + flags.seconds("timeout") if "timeout" in flags.given else None
+        await session.open()
+        value = f"{author()}:{os.getpid()}" if self._value is None else self._value
+        # etcdctl takes the empty name too, which the recipes refuse.
+        contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
+        contender.key = b"%b/%x" % (name, session.lease_id)  # scripts take the lease from it
+        if flags.on("try"):
+            if not (at_once := await contender.enter_if_free()):
+                raise await self._not_free(session.client, name)
+        elif not (at_once := await contender.enter()):
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await contender.wait_until_first()
+            except TimeoutError:
+                await session.close()
+                raise await self._not_free(session.client, name) from None
+        answer = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
+        session.check()
+        if not answer.kvs:
+            raise CommandError(EXIT_ERROR, "lock lost on init")
+        return Held(contender, session, what=self._what), answer, contender.token if at_once else answer.header.revision
+
+    async def _not_free(self, client: Client, name: bytes) -> CommandError:
+        """Return the error that names the holder."""
+        first = await oldest_leased(client, name + b"/")
+        holder = "somebody else" if first is None else first.value.decode(errors="replace") or first.key
+        return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
+
+    async def _hold(self, programs: Supervisor, held: Held, answer: rpc_pb2.RangeResponse) -> None:
+        invocation, session = self._invocation, held.session
+        if self._value is None:
+            answer.kvs[0].value = b""
+        invocation.printer().get(answer)
+        invocation.stdout.flush()
+        lost = session.lost if invocation.flags.on("keep-running") else held.lost
+        await first_of(programs.stopping.wait(), lost.wait())
+        if not lost.is_set():
+            return
+        if not session.lost.is_set():
+            with suppress(ClientError):  # the key went with its lease
+                await session.client.lease_ttl(session)
+                raise CommandError(EXIT_ERROR, str(held.lost_error()))
+        raise CommandError(EXIT_ERROR, LOST_TEXT if self._what == "lock" else f"elect: {LOST_TEXT}")
+
+    async def _run(self, programs: Supervisor, held: Held, environ: dict[str, str]) -> None:
+        """Run the program, and end with etcdctl's texts and exit codes."""
+        name = self._program[0]
+        try:
+            if self._link is None:
+                programs.stop_relaying()
+                status, lost = await self._run_unwatched(held, environ)
+            else:
+                kill_after = self._invocation.flags.seconds("kill-after")
+                status, lost, _, _ = await programs.run(
+                    self._program, environ=environ, held=held, kill_after=kill_after, leaves_children=True
+                )
+        except ProgramStartError as error:
+            missing = f'exec: "{name}": executable file not found in $PATH'
+            raise CommandError(EXIT_ERROR, f"fork/exec {name}: {error.reason}" if "/" in name else missing) from None
+        if lost:
+            raise CommandError(EXIT_ERROR, f"the {self._what} was lost, so {name} was stopped")
+        if status < 0:
+            raise CommandError(EXIT_PROGRAM_SIGNALLED, f"signal: {(signal.strsignal(-status) or str(-status)).lower()}")
+        if status:
+            raise CommandError(status, f"exit status {status}")
+
+    async def _run_unwatched(self, held: Held, environ: dict[str, str]) -> tuple[int, bool]:
+        """Return the program's status, and whether it was sent SIGTERM for a loss."""
+        invocation, name = self._invocation, self._program[0]
+        try:
+            running = invocation.start_program(self._program, {**environ, TOKEN_VARIABLE: str(held.fencing_token)})
+        except OSError as error:
+            raise ProgramStartError(name, error.errno or 0) from None
+
+        async def follow() -> None:
+            await held.lost.wait()
+            if invocation.flags.on("keep-running"):
+                invocation.complain(f"the {self._what} was lost, so {name} runs on without it")
+            else:
+                running.terminate()
+
+        following = asyncio.create_task(follow())
+        try:
+            return await asyncio.to_thread(running.wait), running.terminated
+        finally:
+            following.cancel()
+
+
+def _config(invocation: Invocation) -> ChannelConfig:
+    """Return the settings of the command's blocking client, with its token, for the client of the recipes."""
+    client = invocation.client()
+    endpoints = tuple(
+        SocketFile("localhost", 0, target.secure, target.address)
+        if isinstance(target.address, str)
+        else Endpoint(*target.address, target.secure)
+        for target in client.targets
+        if target.address is not None
+    )
+    return ChannelConfig(
+        endpoints,
+        invocation.timeout,
+        invocation.flags.seconds("dial-timeout"),
+        tls=client.tls or (offer_http2(Tls().context()) if any(endpoint.tls for endpoint in endpoints) else None),
+        user=None if client.credentials is None else client.credentials.user,
+        password="" if client.credentials is None else client.credentials.password,
+        keepalive=client.keepalive,
+        token=client.token or None,
+    )

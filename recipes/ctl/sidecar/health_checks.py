@@ -1,0 +1,111 @@
+"""Health checks from outside a program: an HTTP request, a TCP connection, or a command."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from urllib.parse import urlsplit
+
+from recipes.client.lease_clock import now
+from recipes.ctl.core.exit_codes import bad_args
+from recipes.ctl.process.supervisor import Supervisor
+from recipes.ctl.process.system import through_shell
+
+logger = logging.getLogger("recipes.ctl.sidecar.checks")
+
+OUTPUT_BYTES = 300
+"""How much of a failed command's output is shown."""
+
+STARTING_SECONDS = 5.0
+"""For how long a check that never passed fails without a word: the program is starting."""
+
+
+class OutsideCheck:
+    """What ``--check`` says. The reason of a failure is logged when it is a new one.
+
+    Args:
+        text: A URL, ``tcp``, or a command for the shell.
+        address: What ``tcp`` connects to.
+        seconds: How long one check may take.
+        programs: Runs the command.
+        environ: More variables for the command.
+
+    Raises:
+        CommandError: the text makes no sense.
+    """
+
+    def __init__(self, text: str, address: str, seconds: float, programs: Supervisor, environ: Mapping[str, str]):
+        self._seconds = seconds
+        self._quiet_until = now() + STARTING_SECONDS
+        self._told = ""
+        self._problem: Callable[[], Awaitable[str]]
+        if text.lower() == "tcp":
+            text = f"tcp://{address.rpartition('://')[2]}"
+        if re.match(r"\w+://|https?$|[\w.-]*:\d+(/|$)", text):
+            self._problem = _network_check(text, seconds)
+        else:
+            self._problem = partial(_run, programs, text, environ)
+
+    async def passes(self) -> bool:
+        """Return whether the check succeeds now."""
+        try:
+            async with asyncio.timeout(self._seconds):
+                problem = await self._problem()
+        except TimeoutError:
+            problem = f"no answer in {self._seconds:g} s"
+        except OSError as error:
+            problem = str(error) or type(error).__name__
+        if not problem:
+            self._quiet_until, self._told = 0.0, ""
+        elif problem != self._told and now() >= self._quiet_until:
+            self._told = problem
+            logger.warning("--check does not pass: %s", problem)
+        return not problem
+
+
+def _network_check(text: str, seconds: float) -> Callable[[], Awaitable[str]]:
+    """Return a function that returns what is wrong at a URL, empty if nothing is."""
+    try:
+        url = urlsplit(text)
+        host, port = url.hostname, url.port
+    except ValueError as error:
+        raise bad_args(f"--check {text}: {error}") from None
+    if url.scheme == "tcp" and host and port:
+        return partial(_connect, host, port)
+    if url.scheme in ("http", "https") and host:
+        return partial(_request, url.geturl(), seconds)
+    raise bad_args(f"--check {text}: give http://HOST:PORT/PATH, https://..., tcp://HOST:PORT or a command")
+
+
+async def _connect(host: str, port: int) -> str:
+    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
+    transport.close()
+    return ""
+
+
+async def _request(url: str, seconds: float) -> str:
+    from tornado.httpclient import AsyncHTTPClient, HTTPClientError
+    from tornado.httputil import HTTPInputError
+
+    async def fetch() -> str:
+        try:
+            await AsyncHTTPClient().fetch(
+                url,
+                request_timeout=seconds,
+                follow_redirects=False,
+                user_agent="kvctl",
+                streaming_callback=lambda _: None,
+            )
+        except (HTTPClientError, HTTPInputError, OSError) as error:
+            return str(error) or type(error).__name__
+        return ""
+
+    return await asyncio.shield(fetch())  # tornado cannot cancel a request, and logs the failure of an abandoned one
+
+
+async def _run(programs: Supervisor, line: str, environ: Mapping[str, str]) -> str:
+    ended = await programs.run(through_shell(line), environ=environ, quiet=True, tail_bytes=OUTPUT_BYTES, kill_after=0)
+    return " ".join((f"exit code {ended.code}", *ended.tail.decode(errors="replace").split())) if ended.code else ""

@@ -1,0 +1,337 @@
+"""A :class:`~recipes.inventory.catalog.Catalog` of a whole store that stays current.
+
+The keys are scanned once, without values and skipping backlogs, and then followed by one watch. A backlog is counted
+again when it has changed, and so is the version of a refused configuration. A user who may not read everything gets a
+scan and a watch for each range of their roles.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+
+from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.retry import Retry
+from recipes.client.types import KeyValue
+from recipes.client.watch import WatchSink, WatchSpec
+from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
+from recipes.errors import ClientError, CompactedError
+from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog, written_by
+from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
+from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
+from recipes.inventory.locks import GETS_MAX
+from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+from recipes.inventory.statistics import shards_of
+from recipes.inventory.timeline import Timeline
+
+logger = logging.getLogger("recipes.inventory.survey")
+
+FORGET_SECONDS = 60.0
+"""How often what has long been empty is dropped."""
+
+REREAD_SECONDS = 0.5
+"""Between two rounds of reads: changes that arrive meanwhile are handled together."""
+
+RECOUNT_FACTOR, RECOUNT_SECONDS_MAX = 10, 60.0
+"""Counting takes at most a tenth of the time, unless the figures would be older than a minute."""
+
+COUNTS_CONCURRENT_MAX = 8
+
+
+@dataclass(frozen=True, slots=True)
+class RefusedConfiguration:
+    """A configuration that instances do not use.
+
+    Attributes:
+        is_tree: Whether it has a key for each field.
+        refusals: Who refused the version in force or the staged one, and why.
+    """
+
+    is_tree: bool
+    refusals: tuple[ConfigRefusal, ...]
+
+
+class Survey(WatchSink):
+    """Follows what the recipes keep, for as long as :meth:`run` runs.
+
+    Args:
+        client: A client without a namespace.
+        user: Its user, whose roles say where to look if not everything may be read.
+        prefix: Only keys that begin so.
+
+    Attributes:
+        catalog: What there is.
+        refused: The configurations that are refused, by key.
+        problem: Why these two are not current, "" while they are.
+        tried: Set once the first listing is there, or has failed.
+    """
+
+    def __init__(self, client: Client, *, user: str = "", prefix: bytes = b"") -> None:
+        self._client = client
+        self._user = user
+        self._prefix = prefix
+        self._ranges: list[KeyRange] = []
+        self._disputed: tuple[str, ...] = ()
+        """Configurations with keys of refusals. Those outlive their version when a plain put replaces it."""
+        self._changed: set[str] = set()
+        self._error: ClientError | None = None
+        self._wake = asyncio.Event()
+        self._revision = 0
+        self._timeline = Timeline()
+        self.catalog = Catalog()
+        self.refused: dict[str, RefusedConfiguration] = {}
+        self.problem = "the keys are still being listed"
+        self.tried = asyncio.Event()
+
+    async def run(self) -> None:
+        """List and follow until cancelled; list anew after a compaction, a refusal or a restored store."""
+        retry = Retry(logger, "the survey of recipes")
+        while True:
+            try:
+                await self._follow()
+            except ClientError as error:
+                self._error, self.problem = error, error.message
+                if not isinstance(error, CompactedError):
+                    self.tried.set()
+                await retry.backoff(error)
+
+    def check(self) -> None:
+        """Raise what ended the last listing or watch, unless a new one runs."""
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+
+    async def check_access(self) -> None:
+        """Ask whether all that is followed may still be read: a watch goes on when its user loses the right.
+
+        Raises:
+            ClientError: it may not, or the servers do not answer.
+        """
+        await _check_access(self._client, self._ranges)
+
+    async def _follow(self) -> None:
+        self._ranges = await self._readable_ranges()
+        revisions = await self._list()
+        self._changed = {*self.refused, *self._find_disputed()}
+        await self._read_refusals()
+        await self._count(self.catalog.stale(time.time()))
+        self._error = None
+        with ExitStack() as stack:
+            watches = self._client._core.watches
+            for span, revision in zip(self._ranges, revisions, strict=True):
+                watches.saw_listing(revision, None)
+                stack.callback(watches.add(WatchSpec(*span, progress=True), self, start_revision=revision + 1).close)
+            self.problem = ""
+            self.tried.set()
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._idle_seconds()):
+                        await self._wake.wait()
+                self._wake.clear()
+                await self._catch_up()
+                await asyncio.sleep(REREAD_SECONDS)
+
+    async def _list(self) -> list[int]:
+        """Fill the catalog; return the revision at which each range was listed."""
+        listings = [await _list_recipe_keys(self._client, span) for span in self._ranges]
+        keys = [kv for found, _ in listings for kv in found]
+        written = await written_by(self._client, sorted({kv.create_revision for kv in keys}))
+        self.catalog.replace(keys, time.time(), written)
+        self._revision = max(revision for _, revision in listings)
+        self._timeline.saw(self._revision, time.time())
+        return [revision for _, revision in listings]
+
+    async def _catch_up(self) -> None:
+        """Do what the watch asks for."""
+        self.check()
+        self._timeline.saw(self._revision, time.time())
+        await self._read_refusals()
+        await self._count([one for one in self.catalog.stale(time.time()) if one.recount_at <= time.monotonic()])
+        self.catalog.forget(time.time())
+
+    def _idle_seconds(self) -> float:
+        """Return how long nothing has to be done, unless an event arrives."""
+        now = time.time()
+        soon = self.catalog.stale(now + FORGET_SECONDS)
+        return min((0.0 if one.is_stale else one.backlog.valid_until - now for one in soon), default=FORGET_SECONDS)
+
+    async def _count(self, resources: Sequence[Resource]) -> None:
+        for start in range(0, len(resources), COUNTS_CONCURRENT_MAX):
+            some = resources[start : start + COUNTS_CONCURRENT_MAX]
+            counting = (self._count_one(one, len(resources)) for one in some)
+            for error in await asyncio.gather(*counting, return_exceptions=True):
+                if error is not None:
+                    raise error
+
+    async def _count_one(self, resource: Resource, others: int) -> None:
+        began = time.monotonic()
+        client = self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
+        if resource.kind is RecipeKind.TOPIC:
+            read = topic_backlog(client, resource.name, shards_of(self.catalog, resource))
+        else:
+            read = (queue_backlog if resource.kind is RecipeKind.QUEUE else pool_backlog)(client, resource.name)
+        if resource.backlog.is_empty:
+            resource.backlog = Backlog()  # it must not look empty while it is being counted
+        resource.is_stale = False  # before the read: a change during it makes it stale again
+        backlog = await if_permitted(read, Backlog())
+        backlog.written = await self._written(backlog.revisions)
+        took = time.monotonic() - began
+        resource.recount_at = time.monotonic() + min(RECOUNT_SECONDS_MAX, took * others * RECOUNT_FACTOR)
+        self.catalog.counted(resource, backlog, time.time())
+
+    async def _written(self, revisions: Sequence[int]) -> dict[int, float]:
+        """Return when revisions were written: as observed here, or for earlier ones as the servers report."""
+        spans = {revision: self._timeline.when(revision) for revision in revisions}
+        earlier = [revision for revision, span in spans.items() if span is not None and span.after is None]
+        observed = {revision: time.time() if span is None else span.before for revision, span in spans.items()}
+        return observed | await written_by(self._client, earlier)
+
+    async def _readable_ranges(self) -> list[KeyRange]:
+        whole = [(self._prefix or EVERY_KEY, prefix_end(self._prefix))]
+        try:
+            await _check_access(self._client, whole)
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED or not self._user:
+                raise
+            auth = self._client.auth
+            granted = [one for role in await auth.roles_of(self._user) for one in await auth.permissions(role)]
+            readable = [one for one in granted if "read" in one.access and one.key.startswith(self._prefix)]
+            if not readable:
+                raise
+            return _merged((one.key, one.range_end or one.key + b"\0") for one in readable)
+        return whole
+
+    def _find_disputed(self) -> tuple[str, ...]:
+        return tuple(one.name for one in self.catalog.all(RecipeKind.CONFIGURATION) if one.parts["refused"])
+
+    async def _read_refusals(self) -> None:
+        self._disputed = self._find_disputed()
+        changed, self._changed = self._changed, set()
+        for key in changed:
+            if key in self._disputed and (found := await _refused(self._client, key)):
+                self.refused[key] = found
+            else:
+                self.refused.pop(key, None)
+
+    # the watches' sink
+
+    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
+        now = time.time()
+        for event in events:
+            kv = event.kv
+            key = to_text(kv.key)
+            role = role_of(key)
+            if role is None:
+                if key.startswith(self._disputed):
+                    self._changed.update(name for name in self._disputed if f"{key}/".startswith(f"{name}/"))
+                continue
+            if role.kind is RecipeKind.ONCE:
+                continue
+            self._revision = max(self._revision, kv.mod_revision)
+            self._wake.set()
+            if event.type == kv_pb2.Event.DELETE:
+                self.catalog.delete(role, now)
+            else:
+                self.catalog.put(role, kv, now)
+            if role.kind is RecipeKind.CONFIGURATION:
+                self._changed.add(role.name)
+        if self._changed:
+            self._wake.set()
+
+    def on_started(self, revision: int) -> None:
+        self.on_resumed()
+
+    def on_interrupted(self) -> None:
+        self.problem = "the cluster does not answer"
+
+    def on_resumed(self) -> None:
+        if self._error is None:
+            self.problem = ""
+
+    def on_failed(self, error: ClientError) -> None:
+        self._error, self.problem = error, error.message
+        self._wake.set()
+
+
+async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2.KeyValue], int]:
+    """Return the keys of recipes in a range, one for each backlog, and the revision of the scan.
+
+    Only those whose value a catalog needs have one.
+    """
+    found: dict[KeyRole, kv_pb2.KeyValue] = {}
+    records: dict[bytes, KeyRole] = {}
+    scan = KeyScan(client, span)
+    async for batch in scan.batches():
+        skipped = shared_bulk_prefix(batch)
+        for kv in batch[-1:] if skipped else batch:
+            role = role_of(to_text(kv.key))
+            if role is None or role.kind is RecipeKind.ONCE:
+                continue
+            if role.part in READ_PARTS:
+                records[kv.key] = role
+            elif (role := role._replace(rest="") if role.part in BULK_PARTS else role) not in found:
+                # A copy: a part of a message keeps the whole batch in memory.
+                found[role] = kv_pb2.KeyValue(key=kv.key, create_revision=kv.create_revision)
+        if skipped:
+            scan.skip(skipped)
+    for reads in _batches([(key, b"") for key in records], scan.revision):
+        answer = await client.rpc.kv.txn(rpc_pb2.TxnRequest(success=reads), read_only=True)
+        found.update((records[kv.key], kv) for one in answer.responses for kv in one.response_range.kvs)
+    return list(found.values()), scan.revision
+
+
+def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:
+    """Yield reads of these ranges, as many at a time as a txn may have."""
+    for start in range(0, len(spans), GETS_MAX):
+        yield [
+            rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision))
+            for key, end in spans[start : start + GETS_MAX]
+        ]
+
+
+async def _check_access(client: Client, spans: Sequence[KeyRange]) -> None:
+    """Raise if ranges may not be read. Nothing is read: servers also check the branch of a txn that is not taken."""
+    for reads in _batches(spans):
+        await client.rpc.kv.txn(rpc_pb2.TxnRequest(failure=reads), read_only=True)
+
+
+def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
+    r"""Return ranges with the same keys, none of them twice.
+
+    >>> _merged([(b"a", b"c"), (b"b", b"d"), (b"x", b"\0"), (b"y", b"z")])
+    [(b'a', b'd'), (b'x', b'\x00')]
+    """
+    merged: list[KeyRange] = []
+    for key, end in sorted(spans):
+        if merged and (merged[-1][1] == EVERY_KEY or key <= merged[-1][1]):
+            first, last = merged[-1]
+            merged[-1] = first, EVERY_KEY if EVERY_KEY in (last, end) else max(last, end)
+        else:
+            merged.append((key, end))
+    return merged
+
+
+async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
+    """Return who refuses what a configuration is now; None if nobody does, or if it may not be read."""
+    document = await _newest_revision(client, key)
+    staged = await _newest_revision(client, f"{key}@staged")
+    fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)
+    told = [read_refusal(key, item) for item in await _read(client, refusals_prefix(key), prefix=True)]
+    current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
+    return RefusedConfiguration(bool(fields), current) if current else None
+
+
+async def _newest_revision(client: Client, key: str, *, prefix: bool = False) -> int:
+    found = await _read(client, key, prefix=prefix, keys_only=True)
+    return max((item.mod_revision for item in found), default=0)
+
+
+async def _read(client: Client, key: str, *, prefix: bool, keys_only: bool = False) -> list[KeyValue]:
+    return list(await if_permitted(client.range(key, prefix=prefix, keys_only=keys_only), None) or ())

@@ -1,0 +1,125 @@
+"""Work queues: how many items are where, and who works on what."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from recipes.client.client import Client
+from recipes.client.txn import Get
+from recipes.inventory.names import PAGE_KEYS, names_below
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue, QueueItem, QueueStats
+from recipes.jobs.queue.store import Tries, id_in
+
+ROOT = "queues/"
+POOL_ROOTS = ("work/", "work.results/")
+
+CLAIMS_MAX = 100
+"""Claims read at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """Somebody works on an item.
+
+    Attributes:
+        item: The item's id.
+        worker: Who.
+        lease_id: What keeps the claim.
+        revision: When it was made.
+    """
+
+    item: str
+    worker: str
+    lease_id: int
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueCounts:
+    """How many items are where. Unlike in :class:`~recipes.jobs.queue.queue.QueueStats`, each counts once.
+
+    Attributes:
+        waiting: Due, and nobody has them.
+        later: Not due yet.
+        in_work: Somebody has them.
+        failed: Given up.
+        idle_consumers: Consumers that wait for an item.
+    """
+
+    waiting: int
+    later: int
+    in_work: int
+    failed: int
+    idle_consumers: int
+
+    @classmethod
+    def of(cls, unfinished: int, later: int, claimed: int, dead: int, idle_consumers: int) -> QueueCounts:
+        """Return the counts from those of keys. What is claimed is due, whatever this machine's clock says."""
+        free = max(0, unfinished - claimed)
+        return cls(max(0, free - later), min(free, later), claimed, dead, idle_consumers)
+
+
+async def read_counts(client: Client, queue: str) -> QueueCounts:
+    """Return how many items of a queue are where."""
+    base = f"{ROOT}{queue}/"
+    parts = ("ready/", "delayed/", "claims/", "dead/", "waiting/")
+    reads = [Get(base + part, prefix=True, count_only=True) for part in parts]
+    reads.append(Get(f"{base}delayed/{int(time.time() * 1000) + 1:014d}", range_end=f"{base}delayed0", count_only=True))
+    result = await client.txn(then=reads)
+    ready, delayed, claimed, dead, idle, later = (result.range(place).count for place in range(len(reads)))
+    return QueueCounts.of(ready + delayed, later, claimed, dead, idle)
+
+
+async def queue_names(client: Client) -> list[str]:
+    """Return the names of all queues, without the inboxes of workers."""
+    names = await names_below(client, ROOT)
+    pools = await pool_names(client) if any("@" in name for name in names) else ()
+    return [name for name in names if "@" not in name or name.partition("@")[0] not in pools]
+
+
+async def pool_names(client: Client) -> list[str]:
+    """Return the names of all pools."""
+    return sorted({name for root in POOL_ROOTS for name in await names_below(client, root)})
+
+
+async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
+    """Return all queues with their numbers."""
+    return [(name, await Queue(client, name).stats()) for name in await queue_names(client)]
+
+
+async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
+    """Return the inboxes of a pool that hold jobs or dead letters, by worker."""
+    root, found = f"{ROOT}{pool}@", {}
+    start = root
+    while True:
+        page = await client.range(start, range_end=f"{root[:-1]}A", limit=PAGE_KEYS, keys_only=True)  # "A" follows "@"
+        for item in page:
+            worker, _, rest = item.key.removeprefix(root).partition("/")
+            if worker not in found and rest.startswith(("ready/", "delayed/", "dead/")):
+                found[worker] = await read_counts(client, f"{pool}@{worker}")
+            start = f"{root}{worker}0" if worker in found and rest else item.key + "\0"
+        if not page.more:
+            return found
+
+
+async def claims(client: Client, queue: str) -> list[Claim]:
+    """Return who works on which item: the 100 oldest claims."""
+    found = await client.range(f"{ROOT}{queue}/claims/", prefix=True, sort_by="create", limit=CLAIMS_MAX)
+    return [
+        Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
+        for item in found
+    ]
+
+
+async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[tuple[QueueItem, int]], str]:
+    """Return a page of dead letters with their Unix times, and the ``after`` of the next page, "" if there is none."""
+    dead = f"{ROOT}{queue}/dead/"
+    page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
+    records = await client.txn(then=[Get(f"{ROOT}{queue}/tries/{id_in(item.key)}") for item in page])
+    letters, last = [], ""
+    for place, item in enumerate(page):
+        last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
+        letter = QueueItem(id_in(last), item.value, int(last.partition("/")[0]), tries.count, tries.error)
+        letters.append((letter, tries.dead_at))
+    return letters, last if page.more else ""

@@ -1,0 +1,116 @@
+"""Writes old values back, in txns that hold only while each key is as it was when the plan was made.
+
+Keys come back in the order in which they were written. Where a revision is a message's offset or a configuration's
+version, its keys begin a txn: so they get a revision that no other message or version has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from kvserver.errors import RequestTooLargeError, TooManyOperationsError
+from recipes.client.client import Client
+from recipes.client.txn import Get, ModRevision, Put
+from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.inventory.undelete.plan import Reversal
+from recipes.inventory.undelete.recipe_keys import is_dated
+
+TXN_KEYS_MAX = 128
+TXN_BYTES_MAX = 500_000
+"""Of one txn that brings keys back. It is halved where servers were told to take less."""
+
+
+class UndoWriter:
+    """Carries out a plan, and knows how far it came.
+
+    Args:
+        client: The client.
+        plan: What was shown and agreed to.
+
+    Attributes:
+        total: How many keys are to be written.
+        written: How many were.
+        missed: Keys that were left alone, as somebody wrote them or their lease ended after the plan was made.
+        too_large: Keys that the servers take in no txn, not even alone.
+    """
+
+    def __init__(self, client: Client, plan: Sequence[Reversal]) -> None:
+        self._client = client
+        # Overwriting comes last: up to then an interrupted undo has not become the last change itself.
+        self._steps = sorted(
+            (step for step in plan if step.fate.is_written),
+            key=lambda step: (step.current is not None, step.old.mod_revision),
+        )
+        self.total = len(self._steps)
+        self.written = 0
+        self.missed: list[bytes] = []
+        self.too_large: list[bytes] = []
+
+    async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Write everything.
+
+        Raises:
+            ClientError: a txn failed; those before it stay written.
+        """
+        for batch in _batches(self._steps):
+            await self._write(batch)
+            on_progress()
+
+    async def _write(self, steps: list[Reversal]) -> None:
+        while steps:
+            try:
+                result = await self._client.txn(
+                    when=[ModRevision(step.old.key) == _seen(step) for step in steps],
+                    then=[Put(step.old.key, step.old.value, lease=step.old.lease) for step in steps],
+                    otherwise=[Get(step.old.key) for step in steps],
+                )
+            except ClientError as error:
+                await self._write_halves(steps, error)
+                return
+            if result:
+                self.written += len(steps)
+                return
+            unchanged = []
+            for place, step in enumerate(steps):
+                found = result.range(place).first
+                if (found.mod_revision if found else 0) == _seen(step):
+                    unchanged.append(step)
+                elif found and found.value == step.old.value:  # by the last txn of an interrupted run, say
+                    self.written += 1
+                else:
+                    self.missed.append(step.old.key)
+            steps = unchanged
+
+    async def _write_halves(self, steps: list[Reversal], error: ClientError) -> None:
+        has_expired = isinstance(error, LeaseNotFoundError)
+        is_too_much = error.message in (TooManyOperationsError.message, RequestTooLargeError.message)
+        if len(steps) > 1 and (has_expired or is_too_much):
+            await self._write(steps[: len(steps) // 2])
+            await self._write(steps[len(steps) // 2 :])
+        elif has_expired:
+            self.missed.append(steps[0].old.key)
+        elif is_too_much:
+            self.too_large.append(steps[0].old.key)
+        else:
+            raise error
+
+
+def _seen(step: Reversal) -> int:
+    return 0 if step.current is None else step.current.mod_revision
+
+
+def _batches(steps: Sequence[Reversal]) -> Iterator[list[Reversal]]:
+    dated = {step.old.mod_revision for step in steps if is_dated(step.old.key)}
+    batch: list[Reversal] = []
+    filled = 0
+    for step in steps:
+        size = 3 * len(step.old.key) + len(step.old.value)  # the key is in the compare and in both branches
+        is_full = len(batch) == TXN_KEYS_MAX or filled + size > TXN_BYTES_MAX
+        revision = step.old.mod_revision
+        if batch and (is_full or (revision in dated and revision != batch[-1].old.mod_revision)):
+            yield batch
+            batch, filled = [], 0
+        batch.append(step)
+        filled += size
+    if batch:
+        yield batch

@@ -1,0 +1,1 @@
+"""Distributed cron: each scheduled time runs in one process."""

@@ -1,0 +1,57 @@
+"""A run of a timetable as a job that ``Cron.run`` handles: its outcome is recorded when its ``async with`` is left."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import TracebackType
+
+from recipes.client.cancellation import closing
+from recipes.jobs.cron.active_runs import BegunRuns, Run
+from recipes.jobs.cron.run_report import RunReport
+from recipes.jobs.queue.job import Claim
+from recipes.locks.fencing import Held
+from recipes.locks.lock_loss import Body
+
+
+class HeldRun(Held):
+    """A run that a handler works on; the body is cancelled when the run's session is lost.
+
+    Args:
+        job: The job's name.
+        runs: The job's runs.
+        run: This one.
+        retry_at: Given how often a run that fails now was begun, returns when it may be begun again.
+
+    Attributes:
+        report: Set by a handler that ran a program; it then decides whether the run failed.
+    """
+
+    def __init__(self, job: str, runs: BegunRuns, run: Run, retry_at: Callable[[int], float]) -> None:
+        super().__init__(
+            Claim(run.session.client, run.claim, run.token), run.session, what=f"job {job!r} at {run.time}"
+        )
+        self.run = run
+        self.report: RunReport | None = None
+        self._runs = runs
+        self._retry_at = retry_at
+
+    async def __aenter__(self) -> None:
+        self._body = Body(self)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        try:
+            await self._body.leave(kind)
+        finally:
+            self._dismiss()
+            failed = error is not None if self.report is None else self.report.failed
+            if not failed:
+                ending = self._runs.record_end(self.run, self.report)
+            else:  # a run that was only cancelled is begun again at once
+                not_before = self._retry_at(self.run.tries) if isinstance(error, Exception | None) else 0
+                ending = self._runs.record_failure(self.run, not_before, self.report)
+            await closing(self.session.client, ending)
+
+    def __repr__(self) -> str:
+        return f"{self._what} (try {self.run.tries})"

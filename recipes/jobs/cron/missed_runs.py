@@ -1,0 +1,113 @@
+"""Reporting scheduled runs that no process started.
+
+A missed time gets a record at ``fires/<job>/<time>``, but does not count as taken: ``fires.last/<job>`` stays, so a
+process with a larger ``late`` can still catch up on it.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from recipes.client.client import Client
+from recipes.client.retry import is_outage
+from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError
+from recipes.jobs.cron.schedule import NEVER, Schedule, time_text
+
+logger = logging.getLogger("recipes.cron.missed")
+
+MISSED = "missed"
+"""The state in the record of a missed time."""
+
+RECORDS_MAX = 10
+"""Missed times in a row that get a record, the latest ones: a long outage must not push out the whole history."""
+
+
+def is_missed(record: KeyValue) -> bool:
+    """Return whether the record of a time says that it was missed."""
+    return record.text == _RECORD
+
+
+_RECORD = f"- - {MISSED}"  # as other records: process, its random id, state
+
+
+class MissedRuns:
+    """Finds the times of one job that have passed without a record.
+
+    Args:
+        client: The client.
+        job: The job's name.
+        schedule: Its schedule.
+        history: How many records the job keeps.
+
+    Attributes:
+        checked: All times up to this one are known to be taken or reported.
+    """
+
+    def __init__(self, client: Client, job: str, schedule: Schedule, history: int) -> None:
+        self.checked = NEVER
+        self._client = client
+        self._job = job
+        self._schedule = schedule
+        self._history = history
+        self._prefix = f"fires/{job}/"
+        self._last = f"fires.last/{job}"
+
+    async def report(self, until: datetime, *, record: bool) -> None:
+        """Warn of the times up to ``until`` that were missed. Sends no request unless one may have been.
+
+        Args:
+            until: The latest time that this process will no longer start.
+            record: Also store them; only when the time comes from the servers, since a wrong clock invents them.
+
+        Raises:
+            ClientError: the records could not be read, or the cluster is unreachable.
+        """
+        if self._times(self.checked, until, 1):
+            await self._report(until, record)
+        self.checked = max(self.checked, until)
+
+    async def _report(self, until: datetime, record: bool) -> None:
+        seen = await self._client.txn(
+            then=[Get(self._last), Get(self._prefix, prefix=True, descending=True, limit=self._history, keys_only=True)]
+        )
+        last, records = seen.range(0).first, list(seen.range(1))
+        since = self.checked
+        for text in ("" if last is None else last.text, records[0].key.rpartition("/")[2] if records else ""):
+            with suppress(ValueError):
+                since = max(since, datetime.fromisoformat(text).astimezone(UTC))
+        missed = [] if since == NEVER else self._times(since, until, min(RECORDS_MAX, self._history))
+        if not missed:
+            return
+        first = time_text(self._schedule.next(since))
+        which = f"run at {first}" if first == missed[0] else f"runs from {first} to {missed[0]}"
+        logger.warning("job %r missed its %s: no process was available in time", self._job, which)
+        if not record:
+            return
+        surplus = records[self._history - len(missed) :]
+        try:
+            await self._client.txn(
+                when=[
+                    ModRevision(self._last) == (0 if last is None else last.mod_revision),
+                    CreateRevision(self._prefix + missed[0]) == 0,
+                ],
+                then=[
+                    *([Delete(self._prefix, range_end=surplus[0].raw_key + b"\0")] if surplus else []),
+                    *(Put(self._prefix + time, _RECORD) for time in missed),
+                ],
+            )
+        except ClientError as error:
+            if is_outage(error):
+                raise
+            logger.info("job %r: the missed runs are not recorded: %s", self._job, error)
+
+    def _times(self, after: datetime, until: datetime, limit: int) -> list[str]:
+        """Return the last scheduled times after ``after`` and up to ``until``, the newest first."""
+        times: list[str] = []
+        while len(times) < limit and (time := self._schedule.latest(after, until)) is not None:
+            times.append(time_text(time))
+            until = time - timedelta(seconds=1)
+        return times

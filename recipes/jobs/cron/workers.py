@@ -1,0 +1,64 @@
+"""Which processes schedule a job, and deleting a job once none does.
+
+Keys: ``fires.workers/<job>/<process>``, leased, while a process is in ``Cron.run``. Scheduling does not depend on them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+from recipes._base.arguments import plain_name, unique_owner
+from recipes._core.deletion import delete_unless_in_use
+from recipes.client.client import Client
+from recipes.client.retry import Retry, is_transient
+from recipes.client.session import Session
+from recipes.client.txn import Delete
+from recipes.errors import ClientError, LeaseNotFoundError
+
+logger = logging.getLogger("recipes.cron.workers")
+
+
+@asynccontextmanager
+async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
+    """List this process as a worker of a job during the body, which never waits for that."""
+    task = asyncio.create_task(_stay_registered(client, job, ttl), name="recipes-cron-worker")
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+async def _stay_registered(client: Client, job: str, ttl: int) -> None:
+    key = f"fires.workers/{job}/{unique_owner()}"
+    retry = Retry(logger, f"job {job!r}", on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError))
+
+    async def register() -> None:
+        async with Session(client, ttl=ttl) as session:
+            await client.put(key, "", lease=session)
+            retry.reset()
+            await session.lost.wait()
+
+    try:
+        while True:
+            await retry.call(register)
+    except ClientError as error:  # a role that an earlier release granted lacks the prefix
+        logger.info("job %r: this process is not listed as a worker: %s", job, error)
+    except RuntimeError:
+        if not client._core.channel.closed:
+            raise
+
+
+async def delete_job(client: Client, job: str, *, force: bool, timeout: float | timedelta | None = None) -> int:
+    """Delete everything that is stored of a job; see :meth:`recipes.jobs.cron.cron.Cron.delete`."""
+    job = plain_name("job", job)
+    claims, workers = f"fires.claims/{job}/", f"fires.workers/{job}/"
+    prefixes = (f"fires/{job}/", f"fires.open/{job}/", claims, workers)
+    deletes = [Delete(f"fires.last/{job}"), *(Delete(prefix, prefix=True) for prefix in prefixes)]
+    return await delete_unless_in_use(
+        client, f"job {job!r}", deletes, in_use=(claims, workers), force=force, timeout=timeout
+    )

@@ -1,0 +1,1 @@
+"""Tasks that run once per cluster."""

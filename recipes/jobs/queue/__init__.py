@@ -1,0 +1,1 @@
+"""The work queue: priorities, delays, leased claims, retries and dead letters."""

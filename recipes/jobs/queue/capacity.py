@@ -1,0 +1,82 @@
+"""Enforcing ``max_items`` among concurrent producers.
+
+A txn cannot compare a count of keys, but it can compare how often a key was written. So every bounded put also writes a
+counter key. A producer reads the number of items together with the counters' versions, and makes its put conditional on
+the versions having grown by no more than the room that it saw. Producers therefore conflict only near the limit.
+
+Batches have a counter of their own, in which each write stands for a batch of the largest size.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from recipes.client.lease_clock import now
+from recipes.client.txn import Compare, Get, Put, Version
+from recipes.errors import QueueFullError
+from recipes.jobs.queue.store import QueueStore
+
+BATCH_ITEMS_MAX = 100
+"""Items put together, below the limit of 128 operations of a txn."""
+
+RECOUNT_ITEMS = 1000
+RECOUNT_SECONDS = 1.0
+"""etcd visits every key to count it, so the count of a longer queue is reused for this long while it leaves room."""
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """How many items a queue had at a revision, and the versions of its counters then."""
+
+    items: int
+    singles: int
+    batches: int
+    revision: int
+    read_at: float
+
+
+class Capacity:
+    """The bound of a queue, as one producer enforces it."""
+
+    def __init__(self, store: QueueStore, max_items: int) -> None:
+        self.max_items = max_items
+        self._store = store
+        self._singles = f"{store.base}admitted/singles"
+        self._batches = f"{store.base}admitted/batches"
+        self._last: Usage | None = None
+
+    def recent(self, count: int) -> Usage | None:
+        """Return the last reading if it is worth reusing for ``count`` more items."""
+        last = self._last
+        if last is None or now() - last.read_at > RECOUNT_SECONDS:
+            return None
+        return last if RECOUNT_ITEMS <= last.items <= self.max_items - count else None
+
+    async def read(self, timeout: float) -> Usage:
+        """Count the unfinished items."""
+        store = self._store
+        counts = [Get(store.base + part, prefix=True, count_only=True) for part in ("ready/", "delayed/")]
+        found = await store.client.txn(then=[*counts, Get(self._singles), Get(self._batches)], timeout=timeout)
+        singles, batches = (sum(counter.version for counter in found.range(index)) for index in (2, 3))
+        self._last = Usage(found.range(0).count + found.range(1).count, singles, batches, found.revision, now())
+        return self._last
+
+    def admission(self, usage: Usage, count: int) -> tuple[list[Compare], Put] | None:
+        """Return the conditions and the write that admit ``count`` more items; None if there is no room."""
+        spare = self.max_items - usage.items - count
+        if spare < 0:
+            return None
+        batches = spare // 2 // BATCH_ITEMS_MAX
+        singles = spare - batches * BATCH_ITEMS_MAX
+        when = [
+            Version(self._singles) < usage.singles + singles + 1,
+            Version(self._batches) < usage.batches + batches + 1,
+        ]
+        return when, Put(self._singles if count == 1 else self._batches, "")
+
+    def full(self, usage: Usage) -> QueueFullError:
+        """Return the error for a producer that found no room."""
+        return QueueFullError(
+            f"queue {self._store.name!r} is full: {usage.items} items are unfinished, and max_items={self.max_items}; "
+            "nothing was stored. Retry later, or add workers"
+        )

@@ -1,0 +1,456 @@
+"""A job: an item of a queue that a consumer has, until it is acknowledged or given back.
+
+Each change of a job is one txn under the guard of its claim, so that a consumer which lost the job changes nothing. ::
+
+    free --(claim)--> claimed --ack--> gone
+                      claimed --nack--> free, delayed, or dead after the last try
+                      claimed --reject--> dead
+                      claimed --release--> free, and the try does not count
+                      claimed --(session lost)--> free; a late ack is refused
+
+An ack that is rejected, for its size say, is a failed attempt. An item that cannot be moved to the delayed items or the
+dead letters is *parked*: it stays in its place, and its claim gets a lease that nobody renews.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from types import TracebackType
+from typing import Any, Self, TypeVar, overload
+
+from recipes._base.arguments import duration
+from recipes._base.lifecycle import any_thread
+from recipes._base.serialization import Model, parse_model
+from recipes._core.redelivery import is_too_large, retry_seconds
+from recipes.client.cancellation import closing, opening
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import fence, shielded
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState
+from recipes.client.retry import is_transient
+from recipes.client.session import Attempts, Session
+from recipes.client.txn import Compare, Delete, Operation, Put, Txn
+from recipes.client.types import Json
+from recipes.errors import (
+    ClientError,
+    LeaseNotFoundError,
+    NotHeldError,
+    OutcomeUnknownError,
+    SessionLostError,
+    may_have_written,
+)
+from recipes.jobs.queue.scan import QueueLike
+from recipes.jobs.queue.store import ItemPosition, Tries
+from recipes.locks.fencing import Held
+from recipes.locks.lock_loss import Body
+
+logger = logging.getLogger("recipes.queue.job")
+
+T = TypeVar("T")
+
+DELAY_SECONDS_MAX = 10 * 365 * 86_400.0
+"""The longest delay; a longer one is a mistake in the unit."""
+
+
+PARK_SECONDS = 60
+"""How long an item that cannot be dead-lettered is parked before a consumer tries that again."""
+
+_ACKNOWLEDGED = "acknowledged"
+_GIVEN_BACK = "given back"
+_NOT_GIVEN_BACK = "%s could not be given back; it is free when its consumer ends: %s"
+
+
+def _describe(error: BaseException) -> str:
+    """Return an exception's type and text, even if its ``__str__`` raises."""
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:
+        return f"{type(error).__name__}: <str() failed>"
+
+
+@dataclass(frozen=True, slots=True)
+class QueueItem:
+    """An item of a queue.
+
+    Attributes:
+        id: Unique within the queue.
+        value: What was put.
+        priority: Smaller ones go first.
+        tries: How often it was handed out.
+        error: What went wrong last, empty when nothing is known to have.
+    """
+
+    id: str
+    value: bytes
+    priority: int
+    tries: int = 0
+    error: str = ""
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8 text."""
+        return self.value.decode()
+
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON.
+
+        Args:
+            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
+
+        Raises:
+            ValueError: the value is no JSON, or does not fit the model.
+        """
+        if model is not None:
+            return parse_model(self.value, model)
+        parsed: Json = json.loads(self.value)
+        return parsed
+
+
+class Claim:
+    """The key that says who works on an item: the :class:`~recipes.locks.fencing.HeldKey` of a job."""
+
+    def __init__(self, client: Client, key: str, token: int) -> None:
+        self._client = client
+        self.key = to_bytes(key)
+        self.token = token
+        self.deleted = False
+
+    def guard(self) -> Compare:
+        """Return the condition that the claim still exists."""
+        return fence(self._client, self.key, self.token)
+
+    def on_deleted(self, callback: Callable[[], None]) -> None:
+        """Nobody is told: watching each claim would cost more than claiming, and the ack finds out."""
+
+
+class Job(Held):
+    """An item that a consumer has; made by :class:`~recipes.jobs.queue.consumer.Consumer`.
+
+    ``async with job:`` acknowledges the item at the end of the body. After an exception the item is tried again a while
+    later, or becomes a dead letter, and the exception goes on. A body that is cancelled gives the item back, and the
+    try does not count. When the job is lost the body is cancelled.
+
+    Attributes:
+        item: What was put, and which try this is.
+    """
+
+    def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
+        super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
+        self.item = item
+        self._client = session.client
+        self._store = queue._store
+        self._place = place
+        self._settled = ""
+        self._is_suspect = False  # recipes._core.crash_isolation
+        self._body: Body | None = None
+        self._hand_in: Callable[[Job], bool] | None = (
+            None  # takes over the acknowledgement: recipes.jobs.queue.worker_loop
+        )
+        self._doubt: OutcomeUnknownError | None = None
+
+    @property
+    @any_thread
+    def id(self) -> str:
+        """The item's id; the same at every try."""
+        return self.item.id
+
+    @property
+    @any_thread
+    def value(self) -> bytes:
+        """What was put."""
+        return self.item.value
+
+    @property
+    @any_thread
+    def text(self) -> str:
+        """What was put, as UTF-8 text."""
+        return self.item.text
+
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    @any_thread
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return what was put, parsed as JSON.
+
+        Args:
+            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
+
+        Raises:
+            ValueError: the value is no JSON, or does not fit the model.
+        """
+        return self.item.json() if model is None else self.item.json(model)
+
+    @property
+    @any_thread
+    def tries(self) -> int:
+        """Which try this is, from 1."""
+        return self.item.tries
+
+    async def ack(self, then: Sequence[Operation] = ()) -> int:
+        """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
+
+        Args:
+            then: What else to write in the same txn, such as the result. It is written if and only if this consumer
+                still had the job, so exactly once. If it cannot be written, the attempt has failed: the item is retried
+                or dead-lettered, and the error is raised.
+
+        Returns:
+            The revision at which the item left the queue.
+
+        Raises:
+            SessionLostError: the job was lost; another consumer has the item or will get it.
+            OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
+            NotHeldError: the job was acknowledged or given back already.
+        """
+        then = [*then]
+        self._begin_settling(_ACKNOWLEDGED)
+        return await self._finish(self._acknowledge(then))
+
+    async def _acknowledge(self, then: list[Operation]) -> int:
+        outcome = self._outcome()
+        try:
+            return await self._store.kept.write(outcome, lambda kept: self._end([*self._removal(), *then, *kept]))
+        except (OutcomeUnknownError, SessionLostError):
+            raise
+        except Exception as error:
+            cause = f"the acknowledgement failed: {_describe(error)}"
+            if is_too_large(error):
+                cause += f" ({Txn(then=[*then, *outcome]).message(b'').ByteSize()} bytes)"
+            self._settled = _GIVEN_BACK
+            try:
+                await self._give_back(self._record(cause), self._retry_seconds if self._has_tries_left else None)
+            except (SessionLostError, ClientError) as late:
+                logger.warning(_NOT_GIVEN_BACK, self._what, late)
+            raise
+
+    def _removal(self) -> list[Operation]:
+        return [Delete(self._place.key), Delete(self._store.tries_key(self.id))]
+
+    @property
+    def _is_acknowledged(self) -> bool:
+        return self._settled == _ACKNOWLEDGED
+
+    async def _ack_txn(self) -> Txn:
+        """Return the acknowledgement of a job that was handed in, as a part of another txn."""
+        outcome = await self._store.kept.attached(self._outcome())
+        return Txn([self.guard()], [Delete(self._contender.key), *self._removal(), *self._ending(), *outcome])
+
+    async def _ack_alone(self, doubt: OutcomeUnknownError | None) -> None:
+        """Acknowledge a job that was handed in; ``doubt`` is the error of a txn that may have done so."""
+        self._doubt = doubt
+        await self._finish(self._acknowledge([]))
+
+    async def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
+        """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
+        last try.
+
+        Args:
+            error: What went wrong, for people who look.
+            delay: Seconds before the item is tried again.
+
+        Raises:
+            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+        """
+        delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
+        await self._settle(self._record(error), delay if self._has_tries_left else None)
+
+    async def reject(self, error: str = "") -> None:
+        """Make the item a dead letter at once, since another try would not help.
+
+        Args:
+            error: What is wrong with it, for people who look.
+
+        Raises:
+            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+        """
+        await self._settle(self._record(error), None)
+
+    async def release(self) -> None:
+        """Give the item back as if it had never been handed out: the try does not count.
+
+        Raises:
+            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+        """
+        await self._settle(Tries(self.tries - 1, self.item.error, running=self._is_suspect), 0)
+
+    @property
+    def _has_tries_left(self) -> bool:
+        return self.tries < self._store.max_tries
+
+    @property
+    def _retry_seconds(self) -> float:
+        return retry_seconds(self._store.retry_delay, self.tries)
+
+    def _record(self, error: str) -> Tries:
+        if not isinstance(error, str):
+            raise TypeError(f"error={error!r}: give text")
+        return Tries(self.tries, error)
+
+    def _begin_settling(self, how: str) -> None:
+        if self._settled:
+            raise NotHeldError(f"{self._what} was {self._settled} already")
+        self.check()
+        self._settled = how
+        self._dismiss()
+
+    async def _finish(self, settling: Coroutine[Any, Any, T]) -> T:
+        try:
+            return await opening(self._client, shielded(settling))
+        finally:
+            self.lost.set()
+
+    async def _settle(self, tries: Tries, delay: float | None) -> None:
+        self._begin_settling(_GIVEN_BACK)
+        await self._finish(self._give_back(tries, delay))
+
+    async def _give_back(self, tries: Tries, delay: float | None) -> None:
+        """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
+        store, priority = self._store, self._place.priority
+        if delay is None:
+            tries = replace(tries, dead_at=int(time.time()))
+        record = Put(store.tries_key(self.id), tries.encode())
+        if delay == 0:
+            await self._end([record])
+            return
+        try:
+            if delay is None:
+                await store.kept.write([Put(store.dead_key(priority, self.id), self.value), record], self._move)
+                logger.warning("%s is given up after %d tries: %s", self._what, tries.count, tries.error)
+            else:
+                await self._move(
+                    [Put(store.delayed_key(await store.due_ms(delay), priority, self.id), self.value), record]
+                )
+        except OutcomeUnknownError:
+            raise
+        except ClientError as error:
+            seconds = PARK_SECONDS if delay is None else math.ceil(delay)
+            logger.warning("%s cannot be moved, and stays claimed for %d s: %s", self._what, seconds, error)
+            await self._park(record, seconds)
+
+    async def _move(self, puts: Sequence[Put]) -> None:
+        """End the claim, and replace the item's key and its record."""
+        item, record = puts
+        move: list[Operation] = [Delete(self._place.key), item]
+        try:
+            await self._end([*move, record])
+        except ClientError as error:
+            if not is_too_large(error):
+                raise
+            # The move alone is a smaller request than the put that stored the item.
+            await self._commit([record])
+            await self._commit(move)
+            await self._end([])
+
+    async def _park(self, record: Put, seconds: int) -> None:
+        try:
+            lease = await self._client.grant_lease(seconds)
+        except ClientError as error:
+            logger.info("%s cannot be parked, and is free immediately: %s", self._what, error)
+            await self._end([record])
+        else:
+            await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
+
+    def _ending(self) -> Sequence[Operation]:
+        """Return what else a kind of job does when it is acknowledged or given back."""
+        return ()
+
+    def _outcome(self) -> Sequence[Put]:
+        """Return what a kind of job leaves behind when it is acknowledged."""
+        return ()
+
+    def _is_light(self) -> bool:
+        """Return whether the outcome is small enough to share a request with those of many other jobs."""
+        return True
+
+    async def _end(self, then: Sequence[Operation]) -> int:
+        """End the claim and do the rest, once."""
+        return await self._commit([Delete(self._contender.key), *then, *self._ending()], ends_claim=True)
+
+    async def _commit(self, then: Sequence[Operation], *, ends_claim: bool = False) -> int:
+        """Write under the claim's guard, retrying while the session lives: idempotent writes, or the claim's end."""
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now")
+        unknown = self._doubt
+        while self.session.state is not SessionState.LOST:
+            try:
+                result = await self._client.txn(when=[self.guard()], then=then, timeout=attempts.timeout)
+                if result.succeeded:
+                    return result.revision
+                if unknown is None or not ends_claim or not await self._lease_lives():
+                    break
+                return result.revision  # nobody but the earlier attempt can have ended the claim
+            except ClientError as error:
+                if isinstance(error, OutcomeUnknownError):
+                    unknown = error
+                elif ends_claim and may_have_written(error):
+                    if (revision := await self._gone(attempts.timeout)) is not None:
+                        return revision
+                    unknown = OutcomeUnknownError(error.code, error.message)
+                if not is_transient(error):
+                    raise
+                await attempts.backoff(error)
+        if unknown is not None:
+            raise unknown
+        raise self.lost_error()
+
+    async def _lease_lives(self) -> bool:
+        try:
+            await self._client.lease_ttl(self.session)
+        except LeaseNotFoundError:
+            return False
+        return True
+
+    async def _gone(self, timeout: float) -> int | None:
+        """Return a revision at which the claim is gone; None while it is there, or nobody can tell."""
+        try:
+            found = await self._client.range(self._contender.key, keys_only=True, timeout=timeout)
+        except ClientError:
+            return None
+        return found.revision if found.first is None else None
+
+    def lost_error(self) -> SessionLostError:
+        """Return an error that says that the job was lost, and why."""
+        if self.session.state is SessionState.LOST:
+            return super().lost_error()
+        return SessionLostError(f"{self._what} is lost: its claim {self.key!r} is gone")
+
+    async def __aenter__(self) -> Self:
+        self._body = Body(self)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._body is not None:
+            await self._body.leave(kind)
+        if self._settled:
+            return
+        if error is None:
+            if self._hand_in is not None and self._is_light() and self._hand_in(self):
+                self._settled = _ACKNOWLEDGED
+                self._dismiss()
+            else:
+                await self.ack()
+            return
+        try:
+            if isinstance(error, Exception):
+                await closing(self._client, self.nack(_describe(error), delay=self._retry_seconds))
+            else:
+                await closing(self._client, self.release())
+        except (SessionLostError, ClientError) as late:
+            logger.warning(_NOT_GIVEN_BACK, self._what, late)

@@ -1,0 +1,149 @@
+"""Putting items into a queue exactly once, although responses get lost and requests arrive late.
+
+An item's key does not prove for long that the item was put: a consumer may finish it within milliseconds. So:
+
+- every attempt is conditional on the queue's *fence* key being unchanged since a revision that was read before it;
+- after a lost response the producer writes the fence, which voids that attempt if it is still in flight. Attempts of
+  other producers that it voids too are simply repeated;
+- then the store's history shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). Only if it did
+  not is there another attempt.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from recipes.client.idempotent_writes import commit_once, seconds_until
+from recipes.client.lease_clock import now
+from recipes.client.txn import CreateRevision, Get, ModRevision, Put
+from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
+from recipes.jobs.queue.capacity import Capacity, Usage
+from recipes.jobs.queue.key_history import was_there
+from recipes.jobs.queue.store import Origin, QueueStore, Tries
+
+logger = logging.getLogger("recipes.queue.producer")
+
+
+class Enqueue:
+    """One call of ``put``.
+
+    Args:
+        store: The queue.
+        capacity: Its bound, if it has one.
+        id: The caller's name for the items, or the generated id of an earlier call that is being repeated.
+        timeout: Seconds to try.
+        result_key: Returns the key of an item's result, for a pool.
+    """
+
+    def __init__(
+        self,
+        store: QueueStore,
+        capacity: Capacity | None,
+        id: str | None,
+        timeout: float,
+        result_key: Callable[[str], str] | None = None,
+    ) -> None:
+        self._store = store
+        self._client = store.client
+        self._capacity = capacity
+        self._id = id
+        self._earlier = None if id is None else Origin.of(id)
+        self._is_named = id is not None and self._earlier is None
+        self._deadline = now() + timeout
+        self._result_key = result_key
+        self._marker = ""  # the key that the put creates
+        self._traces: list[str] = []  # other keys that prove the put, after the item has moved or finished
+
+    @property
+    def _timeout(self) -> float:
+        return seconds_until(self._deadline)
+
+    async def run(self, values: Sequence[bytes], priority: int, delay: float) -> list[str]:
+        """Put the items unless they were put before; return their ids."""
+        store, origin = self._store, self._earlier
+        if origin is None:
+            since, usage = await self._read(len(values))
+            origin = Origin(priority, since, await store.due_ms(delay) if delay else 0)
+        name = origin.new_id() if self._id is None else self._id
+        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
+        puts = [Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)]
+        self._traces = [] if self._result_key is None else [self._result_key(name)]
+        if self._is_named:  # the item's key does not follow from its name, but that of its tries record does
+            self._marker = store.tries_key(ids[0])
+            puts.append(Put(self._marker, Tries().encode()))
+        else:
+            self._marker = store.origin_key(origin, ids[0])
+            self._traces.append(store.tries_key(ids[0]))
+        if self._earlier is not None:
+            if await self._earlier_call_succeeded(name, origin.revision):
+                return ids
+            since, usage = await self._read(len(values))
+        untraced = [] if self._id is None else [CreateRevision(key) == 0 for key in self._traces]
+        while True:
+            when, then, full = [ModRevision(store.fence_key) < since + 1, *untraced], puts, None
+            if self._capacity is not None and usage is not None:
+                if admission := self._capacity.admission(usage, len(values)):
+                    when, then = when + admission[0], [*puts, admission[1]]
+                else:
+                    full = self._capacity.full(usage)
+            verify = partial(self._verify, since)
+            if not full and await commit_once(
+                self._client, self._marker, then, when=when, timeout=self._timeout, id=name, verify=verify
+            ):
+                return ids
+            if self._id is not None and await self._find_trace():
+                return ids
+            if full:
+                raise full
+            if now() >= self._deadline:
+                raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
+            since, usage = await self._read(None)
+
+    async def _read(self, count: int | None) -> tuple[int, Usage | None]:
+        """Return the revision and, with a bound, the usage: a recent one if that has room for ``count`` items."""
+        usage = None
+        if self._capacity is not None and (count is None or (usage := self._capacity.recent(count)) is None):
+            usage = await self._capacity.read(self._timeout)
+            return usage.revision, usage
+        return (await self._client.range(self._store.base, timeout=self._timeout)).revision, usage
+
+    async def _find_trace(self) -> int | None:
+        """Return the current revision if a key shows that the items were put."""
+        reads = [Get(key, count_only=True) for key in (self._marker, *self._traces)]
+        found = await self._client.txn(then=reads, timeout=self._timeout)
+        return found.revision if any(found.range(index).count for index in range(len(reads))) else None
+
+    async def _verify(self, since: int) -> int | None:
+        """Return a later revision if an attempt after ``since`` put the items; otherwise none ever will.
+
+        Raises:
+            CompactedError: it can no longer be determined.
+        """
+        # With a name, the trace may be another producer's, and this attempt may still be in flight.
+        if not self._is_named and (revision := await self._find_trace()):
+            return revision
+        fenced = await self._client.txn(then=[Put(self._store.fence_key, "")], timeout=self._timeout)
+        try:
+            found = await was_there(self._client, self._marker, since=since, timeout=self._timeout)
+        except CompactedError:
+            if revision := await self._find_trace():
+                return revision
+            raise
+        return fenced.revision if found else None
+
+    async def _earlier_call_succeeded(self, name: str, since: int) -> bool:
+        try:
+            return await self._verify(since) is not None
+        except CompactedError:
+            logger.warning(
+                "queue %r: the history of item %s was compacted; if it was put and finished before, it is handed out "
+                "once more",
+                self._store.name,
+                name,
+            )
+            return False
+        except ClientError as error:
+            message = f"{error.message}; whether item {name} was put is still unknown"
+            raise OutcomeUnknownError(error.code, message, id=name) from error

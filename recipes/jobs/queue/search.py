@@ -1,0 +1,98 @@
+"""Finding an item of a queue by its id.
+
+Keys are in the order in which items are handed out, and nothing lists them by id. An item is looked for where its id
+says that it was put, then among the keys that were written together with the record of its tries (an item with a name,
+or one that waits for its next try), and only then among all that it could be.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from recipes.client.client import Client
+from recipes.client.txn import Get
+from recipes.client.types import KeyValue
+from recipes.jobs.queue.store import ItemPosition, Origin, QueueStore, Tries, id_in
+
+PAGE_KEYS = 5000
+"""Keys read at once."""
+
+
+class Search:
+    """Looks for one item, as of one revision, so that an item which moves meanwhile is not missed.
+
+    Args:
+        store: The queue.
+        item_id: The item's id.
+        revision: As of when; as of :meth:`begin` when 0.
+        timeout: Deadline of each request in seconds.
+
+    Attributes:
+        origin: What the id says, None for a name.
+        tries: The item's record; it has none while its ``mod_revision`` is 0.
+        claimed: Whether a consumer has the item.
+        unmoved: The item, if it is where its id says.
+    """
+
+    def __init__(self, store: QueueStore, item_id: str, revision: int = 0, timeout: float | None = None) -> None:
+        self._store = store
+        self._id = item_id
+        self._revision = revision
+        self._timeout = timeout
+        self.origin = Origin.of(item_id) or Origin.of(item_id.rpartition("-")[0])  # one of several put together
+        self.tries = Tries()
+        self.claimed = False
+        self.unmoved: KeyValue | None = None
+
+    async def begin(self) -> None:
+        """Read the keys that follow from the id."""
+        store, revision = self._store, self._revision
+        reads = [Get(key, revision=revision) for key in (store.tries_key(self._id), store.claim_key(self._id))]
+        if self.origin is not None:
+            reads.append(Get(store.origin_key(self.origin, self._id), keys_only=True, revision=revision))
+        result = await store.client.txn(then=reads, timeout=self._timeout)
+        self._revision = revision or result.revision
+        self.tries, self.claimed = Tries.decode(result.range(0).first), bool(result.range(1))
+        self.unmoved = None if self.origin is None else result.range(2).first
+
+    async def place(self) -> ItemPosition | None:
+        """Return where the item stands, None if it is not in the queue."""
+        store, origin, written = self._store, self.origin, self.tries.mod_revision
+        ready = self._part("ready" if origin is None else f"ready/{origin.priority:03d}")
+        # Only where it was put first can a delayed item be without a record.
+        parts = [ready] if origin is not None and not written else [self._part("delayed"), ready]
+        if written:
+            parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
+        found = self.unmoved or await self._find(parts)
+        return None if found is None else store.place(found.key, found.create_revision)
+
+    async def is_dead(self) -> bool:
+        """Return whether the item is a dead letter."""
+        if self.claimed or self.unmoved is not None or not self.tries.count:
+            return False
+        if self.origin is None:
+            dead = replace(self._part("dead"), min_mod_revision=self.tries.mod_revision)
+        else:
+            dead = Get(self._store.dead_key(self.origin.priority, self._id), revision=self._revision)
+        return await self._find([dead]) is not None
+
+    def _part(self, name: str) -> Get:
+        return Get(f"{self._store.base}{name}/", range_end=f"{self._store.base}{name}0", revision=self._revision)
+
+    async def _find(self, parts: list[Get]) -> KeyValue | None:
+        for part in parts:
+            if (found := await find_key(self._store.client, part, self._id, self._timeout)) is not None:
+                return found
+        return None
+
+
+async def find_key(client: Client, where: Get, item_id: str, timeout: float | None = None) -> KeyValue | None:
+    """Return the first key of a range that is about an item, without its value; the range is read in pages."""
+    where = replace(where, keys_only=True, limit=PAGE_KEYS)
+    while True:
+        result = await client.txn(then=[where], timeout=timeout)
+        page = result.range(0)
+        found = next((item for item in page if id_in(item.key) == item_id), None)
+        if found is not None or not page.more:
+            return found
+        where = replace(where, key=page[-1].raw_key + b"\0", revision=where.revision or result.revision)

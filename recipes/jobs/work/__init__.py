@@ -1,0 +1,1 @@
+"""Worker pools: a queue with progress reports and results."""

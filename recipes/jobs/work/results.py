@@ -1,0 +1,109 @@
+"""What has become of a job of a pool, for those who wait for its result.
+
+A job that has no result yet is found in its queue. One key then tells of its end, whatever that is: the item
+itself, or its claim or the record of its tries where those are found more easily.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from kvserver.errors import Code
+from recipes.client.key_ranges import to_bytes
+from recipes.client.txn import Get
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError, CompactedError, JobFailedError, NoResultError
+from recipes.jobs.queue.search import Search, find_key
+from recipes.jobs.queue.store import QueueStore
+
+logger = logging.getLogger("recipes.work.results")
+
+
+async def inbox_with(pool: QueueStore, job_id: str, revision: int = 0, timeout: float | None = None) -> str | None:
+    """Return the name of the worker in whose inbox a job is, None if it is in none."""
+    start = f"queues/{pool.name}@"
+    inboxes = Get(start, range_end=f"queues/{pool.name}A", revision=revision)  # "A" comes after "@"
+    found = await find_key(pool.client, inboxes, job_id, timeout)
+    return None if found is None else found.key.removeprefix(start).partition("/")[0]
+
+
+class AwaitedResult:
+    """The result of one job, for :func:`~recipes._core.wait_until.wait_until`.
+
+    Args:
+        pool: The pool's queue.
+        inbox: Returns the queue of a worker.
+        job_id: The job's id.
+        key: That of its result.
+    """
+
+    def __init__(self, pool: QueueStore, inbox: Callable[[str], QueueStore], job_id: str, key: str) -> None:
+        self._pool = pool
+        self._inbox = inbox
+        self._id = job_id
+        self._key = key
+        self._last: QueueStore | None = None  # where the job was seen
+        self._place = ""  # its key there, if that took a search
+
+    async def look(self) -> tuple[KeyValue | None, bytes, int]:
+        """Return the result if there is one, a key whose change is a reason to look again, and the revision.
+
+        Raises:
+            JobFailedError: the job is a dead letter.
+            NoResultError: there is neither the job nor a result.
+        """
+        while True:
+            found = await self._pool.client.range(self._key)
+            key = self._key
+            try:
+                if found.first is None:
+                    key = await self._telling_key(found.revision)
+            except CompactedError:
+                continue
+            except ClientError as error:
+                if error.code not in (Code.PERMISSION_DENIED, Code.RESOURCE_EXHAUSTED):
+                    raise
+                logger.info("job %s: waiting for its result without knowing whether it has failed: %s", self._id, error)
+            return found.first, to_bytes(key), found.revision
+
+    async def _telling_key(self, revision: int) -> str:
+        pool = self._pool
+        if self._place and await pool.client.range(self._place, keys_only=True, revision=revision):
+            return self._place
+        if self._last is not None and (key := await self._key_in(self._last, revision, thorough=False)):
+            return key
+        if self._last is not pool and (key := await self._key_in(pool, revision, thorough=False)):
+            return key
+        worker = await inbox_with(pool, self._id, revision)
+        if worker is None and self._last is None and Search(pool, self._id).origin is None:
+            return self._key  # a job with this name may be given yet
+        if key := await self._key_in(pool if worker is None else self._inbox(worker), revision, thorough=True):
+            return key
+        raise NoResultError(
+            f"pool {pool.name!r} has neither job {self._id} nor its result: the result has expired (keep=) or was "
+            "forgotten, or the job was cancelled or discarded; submit it again"
+        )
+
+    async def _key_in(self, store: QueueStore, revision: int, *, thorough: bool) -> str | None:
+        search = Search(store, self._id, revision)
+        await search.begin()
+        tries = search.tries
+        if await search.is_dead():
+            raise JobFailedError(
+                f"job {self._id} is a dead letter of queue {store.name!r}; try {tries.count} failed: {tries.error}",
+                error=tries.error,
+                tries=tries.count,
+            )
+        if search.unmoved is not None:
+            key = search.unmoved.key
+        elif search.claimed:
+            key = store.claim_key(self._id)
+        elif tries.mod_revision:
+            key = store.tries_key(self._id)
+        elif thorough and (place := await search.place()) is not None:
+            key = self._place = place.key
+        else:
+            return None
+        self._last = store
+        return key

@@ -1,0 +1,159 @@
+"""One acquisition: a session and places in queues, taken together and given up together.
+
+While all goes well, taking a free place and leaving it are one request each, made in the caller's task. After a failure
+or a cancellation the rest is done by :func:`~recipes.client.cancellation.closing`, which keeps the caller's limit of
+time, and a lease of the acquisition's own is revoked: it takes along any key that is in doubt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+from recipes.client.cancellation import CLEANUP_SECONDS, closing, in_a_hurry, is_hurried
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.lease_clock import SessionState, now
+from recipes.client.session import ATTEMPT_SECONDS_MIN, Session
+from recipes.errors import SessionLostError
+from recipes.locks.contender import Contender
+from recipes.locks.own_session import OwnSession
+
+logger = logging.getLogger("recipes._parts.acquisition")
+
+Contenders: TypeAlias = Callable[[Session], Sequence[Contender]]
+"""Returns the places to take with a session, in the order in which they are taken."""
+
+
+class Acquisition:
+    """Places that are taken together.
+
+    Args:
+        client: The client.
+        shared: The session to take them with; one of the acquisition's own when None.
+        ttl: The ttl of a session of its own.
+        waits: Whether to wait in line.
+
+    Attributes:
+        session: What keeps the places.
+        places: Those that were entered, or may have been.
+        behind: The last place at which it had to wait, None while there was none.
+        was_overdue: Whether the session's renewal was overdue when the acquisition was abandoned.
+    """
+
+    __slots__ = ("_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
+
+    def __init__(self, client: Client, shared: Session | None, ttl: int, *, waits: bool) -> None:
+        self._client = client
+        self._waits = waits
+        self._until = 0.0
+        self._own: OwnSession | None = None
+        if shared is None:
+            self._own = OwnSession(client, ttl)
+            shared = self._own.session
+        self.session = shared
+        self.places: list[Contender] = []
+        self.behind: Contender | None = None
+        self.was_overdue = False
+
+    async def take(self, contenders: Contenders, timeout: float | None, *, spare: bool) -> bool:
+        """Take every place; return False, with none taken, if it would have to wait and is not to.
+
+        After an exception the caller has to :meth:`abandon` it.
+
+        Args:
+            contenders: Makes the places.
+            timeout: What limits the caller.
+            spare: Whether to try a spare lease first, and to begin anew if that is of no use.
+        """
+        # The caller's limit ends it from outside; without one, servers that are away must not keep it for ever.
+        contact = self._client._core.config.timeout_seconds if timeout is None else timeout + CLEANUP_SECONDS
+        self._until = now() + contact
+        if self._own is None:
+            return await self._take(contenders)
+        if spare and self._own.take_spare():
+            try:
+                return await self._take(contenders, is_spare=True)
+            except SessionLostError as error:
+                if self.behind is not None:
+                    raise
+                logger.info("a spare lease is of no use, asking for a new one: %s", error)
+            with in_a_hurry():
+                await self.abandon()
+            self._own = OwnSession(self._client, self.session.ttl)
+            self.session, self.places = self._own.session, []
+            contact = max(ATTEMPT_SECONDS_MIN, self._until - now())
+        await self._own.grant(contact)
+        return await self._take(contenders)
+
+    async def _take(self, contenders: Contenders, *, is_spare: bool = False) -> bool:
+        for place in contenders(self.session):
+            place.owns_session = self._own is not None
+            self.places.append(place)
+            if self._waits:
+                holds = await place.enter(None if self.behind else self._until - now())
+            elif not (holds := await place.enter_if_free()):
+                self.places.pop()
+                await self.release()
+                return False
+            if is_spare and self.behind is None and self.session.state is not SessionState.CONNECTED:
+                raise SessionLostError("its renewal is overdue")  # after an outage; a new one has its whole ttl
+            if not holds:
+                self.behind = place
+                await place.wait_until_first()
+        for place in self.places[:-1]:
+            await place.confirm()  # it may have been lost while the ones after it were taken
+        return True
+
+    async def abandon(self) -> None:
+        """Undo what :meth:`take` did before it failed."""
+        self.was_overdue = self.session.state is not SessionState.CONNECTED
+        for place in self.places:
+            place.stop_following()
+        with in_a_hurry(self.behind is None and now() + ATTEMPT_SECONDS_MIN >= self._until):
+            await closing(self._client, self._abandon(self.places) if self._own is None else self.session.close())
+
+    @staticmethod
+    async def _abandon(places: Sequence[Contender]) -> None:
+        for place in reversed(places):
+            await place.abandon(end_session=False)
+
+    async def release(self) -> bool | None:
+        """Give up the places, also when cancelled; within the client's timeout.
+
+        Returns:
+            Whether all were still there; None when the release goes on in the background.
+        """
+        for place in self.places:
+            place.stop_following()
+        until = now() + self._client._core.config.timeout_seconds
+        try:
+            if not is_hurried() and await self._leave_at_once(until) and (self._own is None or self._own.pass_on()):
+                return True
+        except asyncio.CancelledError:
+            with in_a_hurry():
+                await closing(self._client, self.leave())
+            raise
+        return await closing(self._client, self.leave(), seconds=until - now())
+
+    async def _leave_at_once(self, until: float) -> bool:
+        for place in reversed(self.places):
+            if not await place.leave_at_once(until - now()):
+                return False
+        return True
+
+    async def leave(self) -> bool:
+        """Leave every queue and end an own session, however long that takes; return whether all places were there."""
+        try:
+            return await shielded(self._leave())
+        finally:
+            if self._own is not None:
+                await self.session.close()
+
+    async def _leave(self) -> bool:
+        existed = True
+        for place in reversed(self.places):
+            existed = await place.leave() and existed
+        return existed

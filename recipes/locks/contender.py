@@ -1,0 +1,544 @@
+"""A place in a queue: what locks, semaphores and elections are made of.
+
+Contenders for a name each put a key ``<name>/<lease hex>-<unique id>``, kept by their session's lease. For a lock and
+an election the one with the smallest create revision holds; everybody else waits for the deletion of the key just
+before its own, and of that one only, so that a release wakes one waiter. :mod:`recipes.locks.wait_rules` has the rules
+of the others; many waiters of one client count instead (:mod:`recipes.locks.countdown`).
+The create revision of a contender's key is its fencing token.
+
+This is the layout of etcd's ``concurrency`` package, of ``etcdctl lock`` and ``elect`` and of the servers' own lock and
+election services, which order by create revision below the same prefix; all of them can contend for one name. Unlike
+those, a contender skips keys without a lease, which are data (:mod:`recipes.locks.leased_range`).
+
+Rules that keep it right, whatever is cancelled, lost or delayed:
+
+- the key is chosen before the first attempt, so a repeated attempt recognises an earlier one whose answer was lost;
+- a step that may create the key runs to its end before it is taken back, unless the lease is revoked anyway;
+- an attempt whose answer was lost may yet arrive after its key was removed: the key is watched for a while, and
+  removed again;
+- if the servers refuse to remove the key, the session's lease is ended;
+- after waking, a request checks that the contender's key still exists when its turn has come;
+- a watch alone is not trusted: etcd before 3.4.34 and 3.5.16 never tells of a deletion that was compacted away before
+  the watch had it (etcd #18089), so a waiter looks again now and then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from kvserver.proto import rpc_pb2
+from kvserver.proto.conventions import prefix_end
+from recipes._base.lifecycle import result_of
+from recipes._core.leased_key import LeasedKey, WakeSink
+from recipes._core.wait_until import LOOK_SECONDS
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState, now
+from recipes.client.retry import is_outage, is_transient
+from recipes.client.session import Attempts, Session, attempt_seconds
+from recipes.client.txn import CreateRevision, Delete, Get, Lease, Txn
+from recipes.client.types import KeyValue, RangeResult, unnamed_leases
+from recipes.client.watch import WatchSpec
+from recipes.errors import (
+    ClientError,
+    CompactedError,
+    LeaseNotFoundError,
+    OutcomeUnknownError,
+    RecipeError,
+    SessionLostError,
+    may_have_written,
+)
+from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
+from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
+from recipes.locks.wait_rules import UNKNOWN, Before, Exclusive, Obstacle, newest
+
+T = TypeVar("T")
+
+logger = logging.getLogger("recipes._parts.contender")
+
+
+HOLDERS_SECONDS = 0.1
+"""How long a message waits for the names of the holders."""
+
+LATE_SECONDS = 60.0
+"""For how long a write whose answer was lost is expected to arrive yet: it waits in the buffers of a connection."""
+
+
+def queue_prefix(name: str | bytes) -> bytes:
+    """Return what the keys of all contenders for a name begin with.
+
+    >>> queue_prefix("jobs/nightly")
+    b'jobs/nightly/'
+    """
+    raw = to_bytes(name)
+    if not raw:
+        raise ValueError("the name is empty")
+    return raw + b"/"
+
+
+_COUNT = Get("any", count_only=True).message(b"")
+_NEWEST = newest(b"any", 0, 1).message(b"")
+
+
+class Contender(LeasedKey):
+    """One place in the queue of a name.
+
+    Args:
+        client: The client, with the namespace in which the name is.
+        name: What is contended for.
+        session: What keeps the key alive.
+        value: The key's value.
+        turn: When it holds; when nobody is before it in the queue of the name, if None.
+
+    Attributes:
+        owns_session: Whether the session is ended after a failure, so that a write may be cancelled half-way.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str | bytes,
+        session: Session,
+        value: str | bytes,
+        turn: Exclusive | None = None,
+    ) -> None:
+        self._prefix = queue_prefix(name)
+        super().__init__(client, self._prefix, session, value)
+        self._is_mutex = turn is None
+        self._turn = Exclusive(self._prefix) if turn is None else turn
+        self._obstacle: Obstacle | None = None
+        self._obstacle_revision = 0
+        self._saw_data = False
+        self._unknown = 0  # attempts to join whose answer was lost, and that may arrive yet
+        self._entering = False  # whether the key may exist
+        self._writing: asyncio.Task[Any] | None = None
+        self._existed = False  # whether an attempt to leave has found the key, or may have
+        self._wake: asyncio.Future[None] | None = None
+        self._wake_error: ClientError | None = None
+        self.owns_session = False
+
+    def _write(self, step: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Return a step that writes, to be awaited. If the caller is cancelled it goes on, and leaving waits for it."""
+        if self.owns_session:
+            return step
+        self._writing = task = asyncio.get_running_loop().create_task(step)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # seen; a cancellation takes precedence
+        return result_of(task)
+
+    # entering
+
+    def _begin_entering(self) -> None:
+        self._entering = True
+        if not self.owns_session:
+            # It may be another lock's session, whose release must then revoke the lease rather than pass it on.
+            unnamed_leases.discard(self._lease_id)
+
+    async def enter(self, seconds: float | None = None) -> bool:
+        """Join the queue; return whether it is surely this contender's turn at once.
+
+        Args:
+            seconds: How long to try while the servers are away; as long as the session lives when None.
+
+        Raises:
+            SessionLostError: the session ended meanwhile.
+            SizeConflictError: the others have agreed on different terms.
+            ClientError: the servers refused, or did not answer within ``seconds``.
+        """
+        self._begin_entering()
+        holds = await self._write(self._enter(seconds))
+        self._follow(self._obstacle_revision)
+        return holds
+
+    def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
+        """Add the reads of one that arrives to a txn. Hot: copying a message is several times faster than building it.
+
+        The servers count a queue much faster than they sort it. A crowd skips even the check for data in the count.
+        """
+        turn, namespace = self._turn, self._client.namespace
+        for rival in turn.rivals if turn.reads_queue else ():
+            start = namespace + rival
+            end = prefix_end(start)
+            if crowded or turn.stride:
+                read = add().request_range
+                read.CopyFrom(_COUNT)
+                if not crowded:
+                    compare_leases(add().request_txn, start, end, leased=True)
+            else:
+                free = add().request_txn
+                compare_leases(free, start, end, leased=False)
+                read = free.failure.add().request_range
+                read.CopyFrom(_NEWEST)
+            read.key, read.range_end = start, end
+
+    def _first_obstacle(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Obstacle | None:
+        """Return what is in the way, given the responses to :meth:`_add_first_look`."""
+        turn = self._turn
+        if crowded or turn.stride:
+            obstacle = turn.behind(responses[0].response_range.count)
+            return obstacle if obstacle is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
+        cut = len(self._client.namespace)
+        before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
+        return UNKNOWN if _has_data(before) else turn.obstacle(before, self.token)
+
+    async def _enter(self, seconds: float | None) -> bool:
+        attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds)
+        turn, namespace = self._turn, self._client.namespace
+        crowded = (self._is_mutex or turn.stride > 0) and is_crowded(self._client, self._prefix)
+        request = self._if_unchanged()
+        for term in turn.terms:
+            request.compare.append(term.encode(namespace))
+        self._add_first_look(request.success.add, crowded=crowded)
+        self._with_put(request)
+        while True:
+            self._session.check()
+            try:
+                result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
+                if result.succeeded:
+                    break
+                if not request.failure:  # rare, so only now is it asked why
+                    request.failure.add().request_range.key = self._full_key
+                    continue
+                if result.responses[0].response_range.kvs:
+                    break
+                # Only the terms are left as the reason.
+                await turn.settle(self._client, attempts.timeout)
+                continue
+            except LeaseNotFoundError:
+                raise self._lease_gone() from None
+            except RecipeError as error:
+                self._unknown += isinstance(error, OutcomeUnknownError)
+                if attempts.over or not is_outage(error):
+                    # There is nothing to take back, unless a response was lost or the key was what filled the store.
+                    self._entering = self._unknown > 0 or may_have_written(error)
+                    raise
+                await attempts.backoff(error)
+        if result.succeeded:
+            self.token = self._obstacle_revision = result.header.revision
+            self._obstacle = self._first_obstacle(result.responses[:-1], crowded=crowded)
+            return self._obstacle is None
+        # An earlier attempt, whose answer was lost, has made the key; others may wait behind it already.
+        self._unknown -= 1
+        self.token = result.responses[0].response_range.kvs[0].create_revision
+        self._obstacle, self._obstacle_revision = await self._look()
+        return False
+
+    async def enter_if_free(self) -> bool:
+        """Join the queue only if it would be this contender's turn at once.
+
+        Return whether that was so. Nobody else ever waits for a failed attempt.
+        """
+        self._begin_entering()
+        if holds := await self._write(self._enter_if_free()):
+            self._follow(self.token)
+        return holds
+
+    async def _enter_if_free(self) -> bool:
+        attempts = Attempts(self._session)
+        turn = self._turn
+        revision = 0
+        while True:
+            self._session.check()
+            try:
+                # Nobody came since the revision at which it was seen to be free; at first, nobody at all.
+                nobody = [
+                    CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
+                    for prefix in turn.rivals
+                ]
+                request = self._with_put(Txn([*nobody, *turn.terms]).message(self._client.namespace))
+                self._add_first_look(request.failure.add, crowded=False)
+                result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
+                if not result.succeeded and revision:
+                    await turn.settle(self._client, attempts.timeout)
+            except LeaseNotFoundError:
+                raise self._lease_gone() from None
+            except OutcomeUnknownError:
+                self._unknown += 1
+                raise
+            except RecipeError as error:
+                self._entering = may_have_written(error)
+                raise
+            if result.succeeded:
+                self.token = result.header.revision
+                return True
+            self._entering = False
+            obstacle = self._first_obstacle(result.responses, crowded=False)
+            if obstacle is UNKNOWN:
+                obstacle = turn.behind(len(await leased_keys(self._client, *turn.rivals, timeout=attempts.timeout)))
+            if obstacle is not None:
+                return False
+            self._entering = True
+            revision = result.header.revision
+
+    # waiting
+
+    async def wait_until_first(self) -> None:
+        """Wait until it is this contender's turn, unless :meth:`enter` said that it is.
+
+        Raises:
+            SessionLostError: the session or the key was lost while waiting.
+        """
+        self._session._listeners.append(self._session_changed)
+        try:
+            with waiting_in(self._client, self._prefix, LOOK_SECONDS) as countdown:
+                counted = await self._wait(countdown)
+            if self._turn.announces:
+                self._obstacle_revision = await self._announce()
+            elif counted:
+                self._obstacle_revision = await self.confirm()
+                if self.deleted or self._session.state is SessionState.LOST:
+                    raise self._lost("its key was deleted while it waited")
+            self._follow(self._obstacle_revision)
+        finally:
+            self._session.remove_listener(self._session_changed)
+
+    async def _wait(self, countdown: Countdown) -> bool:
+        """Wait for the turn; return whether it was counted, so that no read has shown that the key still exists."""
+        stride = self._turn.stride
+        if countdown.has_data and self._obstacle is not None and self._obstacle.departures:
+            self._obstacle = UNKNOWN
+        while (obstacle := self._obstacle) is not None:
+            counts = obstacle.departures > 0 and (not stride or countdown.pays(obstacle.departures, stride))
+            if counts:
+                if await self._count(countdown, obstacle.departures):
+                    return True
+            elif (watched := await self._landmark() if obstacle.departures else obstacle) is not UNKNOWN:
+                self._follow(self._obstacle_revision)
+                await self._until_gone(watched, self._obstacle_revision)
+            self._obstacle, self._obstacle_revision = await self._look()
+            if self._saw_data:
+                countdown.saw_data()
+            if counts and self._obstacle is None:
+                countdown.doubt()
+        return False
+
+    async def _count(self, countdown: Countdown, departures: int) -> bool:
+        """Return True when so many of those before have left, False when there is a reason to look."""
+        self._unfollow()  # the countdown sees this key go too
+        waiter = Waiter(self.token, departures, self._obstacle_revision, self._woken)
+        self._expect_waking()
+        countdown.add(waiter)
+        try:
+            await self._sleep()
+        finally:
+            countdown.remove(waiter)
+        return waiter.departures <= 0
+
+    async def _landmark(self) -> Obstacle:
+        """Return the waiter that stood a stride before this one when it joined, or ``UNKNOWN``."""
+        namespace = self._client.namespace
+        read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
+        try:
+            answer = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
+        except ClientError as error:  # compacted, as a rule; a failure that lasts is raised by the look
+            logger.info("%s: %s; looking at the queue", self.key, error)
+            return UNKNOWN
+        if not answer.kvs or not all(kv.lease for kv in answer.kvs):
+            return UNKNOWN
+        return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True)
+
+    async def _look(self) -> tuple[Obstacle | None, int]:
+        """Return what is in the way, and as of which revision; the same read proves that this key exists."""
+        attempts = Attempts(self._session, self.key, on=is_outage)
+        turn = self._turn
+        while True:
+            try:
+                before, revision = await self._read(turn.before(self.token - 1), attempts.timeout)
+                if turn.reads_queue and _has_data(before):
+                    return await self._look_past_data(attempts), revision
+                return turn.obstacle(before, self.token), revision
+            except ClientError as error:
+                await attempts.after(error)
+
+    async def _look_past_data(self, attempts: Attempts) -> Obstacle | None:
+        """Return what is in the way. It takes several reads, so their result is of no single revision."""
+        self._saw_data = True
+        queue = await leased_keys(self._client, *self._turn.rivals, timeout=attempts.timeout)
+        before = [item for item in reversed(queue) if item.create_revision < self.token]
+        obstacle = self._turn.obstacle([before], self.token)
+        if obstacle is None:
+            await self._read([], attempts.timeout)
+            return None
+        return replace(obstacle, departures=0)  # counting might take a deletion twice: look again after each
+
+    async def _read(self, reads: Sequence[Get], timeout: float) -> tuple[Before, int]:
+        """Return the results of some reads and their revision, at which this contender's key exists."""
+        self._session.check()
+        result = await self._client.txn(when=[CreateRevision(self.key) == self.token], then=reads, timeout=timeout)
+        if not result.succeeded:
+            raise self._lost("its key was deleted while it waited")
+        self._session.check()
+        return [result.range(index) for index in range(len(reads))], result.revision
+
+    async def _announce(self) -> int:
+        """Write this contender's key anew, which wakes who sleeps behind it; return the revision."""
+        attempts = Attempts(self._session, self.key, on=is_outage)
+        while True:
+            self._session.check()
+            try:
+                result = await self._client.rpc.kv.txn(self._with_put(self._if_unchanged()), timeout=attempts.timeout)
+            except LeaseNotFoundError:
+                raise self._lease_gone() from None
+            except ClientError as error:
+                await attempts.after(error)  # writing it twice is harmless
+                continue
+            if not result.succeeded:
+                raise self._lost("its key was deleted while it waited")
+            return result.header.revision
+
+    async def _until_gone(self, obstacle: Obstacle, revision: int) -> None:
+        self._expect_waking()
+        key = self._client.namespace + obstacle.key
+        end = obstacle.range_end and self._client.namespace + obstacle.range_end
+        spec = WatchSpec(key, end, puts=obstacle.puts)
+        subscription = self._client._core.watches.add(spec, WakeSink(self._woken), start_revision=revision + 1)
+        look = asyncio.get_running_loop().call_later(LOOK_SECONDS * random.uniform(0.5, 1), self._woken, None)
+        try:
+            await self._sleep()
+        finally:
+            look.cancel()
+            subscription.close()
+
+    def _expect_waking(self) -> None:
+        self._wake = asyncio.get_running_loop().create_future()
+        self._wake_error = None
+
+    async def _sleep(self) -> None:
+        """Return once :meth:`_woken` was called since :meth:`_expect_waking`."""
+        assert self._wake is not None
+        if not self.deleted and self._session.state is not SessionState.LOST:
+            await self._wake
+        if self._wake_error is not None:
+            raise self._wake_error
+
+    def _woken(self, error: ClientError | None) -> None:
+        """Look again. A compacted watch is a reason to look again too; other failures are told."""
+        if self._wake is not None and not self._wake.done():
+            if error is not None and not isinstance(error, CompactedError):
+                self._wake_error = error
+            self._wake.set_result(None)
+
+    def _own_key_gone(self) -> None:
+        self._woken(None)
+        super()._own_key_gone()
+
+    def _session_changed(self, state: SessionState) -> None:
+        if state is SessionState.LOST:
+            self._woken(None)
+
+    async def holders(self, most: int) -> list[KeyValue]:
+        """Return the keys of those that hold, ``most`` at most; for a message, so soon or not at all."""
+        turn = self._turn
+        if turn.places > 1:
+            found = await leased_keys(self._client, *turn.rivals, timeout=HOLDERS_SECONDS)
+        else:
+            firsts = [await oldest_leased(self._client, rival, timeout=HOLDERS_SECONDS) for rival in turn.rivals]
+            found = sorted((item for item in firsts if item is not None), key=lambda item: item.create_revision)
+        return found[: min(most, turn.places)]
+
+    # leaving
+
+    async def leave(self) -> bool:
+        """Take the key out of the queue; return whether it was still there.
+
+        Runs to its end despite cancellation. Gives up when the session's ttl has passed, since then the lease is gone.
+        """
+        self.stop_following()
+        return await shielded(self._leave())
+
+    async def abandon(self, *, end_session: bool) -> None:
+        """Undo an attempt that did not succeed: afterwards there is no key, or the session is ended.
+
+        Runs to its end despite cancellation.
+
+        Args:
+            end_session: End the session anyway; its lease takes the key along.
+        """
+        self.stop_following()
+        if end_session:
+            await self._session.close()
+        elif self._entering:
+            await shielded(self._leave())
+
+    async def leave_at_once(self, seconds: float) -> bool:
+        """Make one attempt to leave; return whether the key was there and is gone for good.
+
+        Otherwise, and after a cancellation, :meth:`leave` has to follow.
+        """
+        seconds = min(seconds, self._session.remaining)
+        if self._unknown or self.deleted or seconds <= 0:
+            return False
+        request = rpc_pb2.DeleteRangeRequest(key=self._full_key)  # no condition: nobody else ever has this name
+        try:
+            result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
+        except (ClientError, RuntimeError) as error:
+            logger.info("%s: %s; retrying", self.key, error)
+            self._existed = isinstance(error, OutcomeUnknownError)
+            return False
+        self._entering = False
+        self._existed = result.deleted > 0
+        self.deleted = not self._existed
+        return self._existed
+
+    async def _leave(self) -> bool:
+        if self._writing is not None and not self._writing.done():
+            await asyncio.gather(self._writing, return_exceptions=True)  # it notes what there is to take back
+        condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
+        attempts = Attempts(self._session, self.key)
+        existed = self._existed
+        while self._entering and self._session.state is not SessionState.LOST:
+            try:
+                result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
+            except (ClientError, RuntimeError) as error:
+                if not is_outage(error):
+                    logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
+                    await self._session.close()
+                    break
+                # After a lost response that cannot be known. Repeating is harmless: the condition names this very key.
+                existed |= isinstance(error, OutcomeUnknownError)
+                await attempts.backoff(error)
+            else:
+                if self._unknown:
+                    late = asyncio.get_running_loop().create_task(self._remove_late(result.revision))
+                    self._client._core.unfinished.adopt(late, idle=True)
+                return existed or result.succeeded
+        return existed
+
+    async def _remove_late(self, revision: int) -> None:
+        """Remove the key again if an attempt whose answer was lost arrives after all."""
+        self.deleted = False
+        until = now() + LATE_SECONDS
+        attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS)
+        self._session.add_listener(self._session_changed)
+        try:
+            while self._unknown and now() < until and self._session.state is not SessionState.LOST:
+                await self._until_gone(Obstacle(self.key, puts=True), revision)
+                try:
+                    result = await self._client.txn(when=[CreateRevision(self.key) > 0], then=[Delete(self.key)])
+                except ClientError as error:
+                    if not is_transient(error):
+                        raise
+                    await attempts.backoff(error)
+                    continue
+                revision = result.revision
+                self._unknown -= result.succeeded
+        finally:
+            self._session.remove_listener(self._session_changed)
+
+    def _lease_gone(self) -> SessionLostError:
+        self._session.probe()
+        return self._lost("its lease expired or was revoked")
+
+    def _lost(self, reason: str) -> SessionLostError:
+        if self._session.state is SessionState.LOST:
+            return self._session.lost_error()
+        return SessionLostError(f"{self.key.decode(errors='replace')} lost its place: {reason}")
+
+
+def _has_data(before: Before) -> bool:
+    return any(not item.lease_id for found in before for item in found)

@@ -1,0 +1,281 @@
+"""Leader election: a lock with a value that everybody can follow.
+
+Keys and order are those of :mod:`recipes.locks.contender`; the key's value is what the candidate proposes. Works
+together with ``etcdctl elect``, Go's ``concurrency.Election`` and the servers' election service on the same name.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from datetime import timedelta
+from types import TracebackType
+from typing import Unpack
+
+from kvserver.proto import kv_pb2
+from recipes._base.arguments import check_client
+from recipes._base.lifecycle import Condition
+from recipes._base.serialization import Storable, to_value
+from recipes._core.prefix_mirror import Change, Mirror
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.session import Session
+from recipes.client.txn import Put
+from recipes.client.types import KeyValue
+from recipes.errors import LeaseNotFoundError, NotLeaderError
+from recipes.locks.acquirable import Acquirable, HoldOptions
+from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.fencing import Held
+from recipes.locks.leased_range import oldest_leased
+from recipes.locks.lock_loss import OnLost
+
+
+class Leader:
+    """Who leads, as seen by an observer.
+
+    Attributes:
+        item: The leader's key; its ``create_revision`` is the fencing token.
+    """
+
+    __slots__ = ("item",)
+
+    def __init__(self, item: KeyValue) -> None:
+        self.item = item
+
+    @property
+    def key(self) -> str:
+        """The leader's key."""
+        return self.item.key
+
+    @property
+    def value(self) -> bytes:
+        """What the leader proclaims."""
+        return self.item.value
+
+    @property
+    def text(self) -> str:
+        """What the leader proclaims, as text."""
+        return self.item.text
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that grows with every leader."""
+        return self.item.create_revision
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Leader) and self.item == other.item
+
+    def __hash__(self) -> int:
+        return hash(self.item)
+
+    def __repr__(self) -> str:
+        return f"Leader({self.value!r}, fencing_token={self.fencing_token})"
+
+
+class Leadership(Held):
+    """A leadership that is held; made by :class:`Election`."""
+
+    def __init__(self, candidacy: _Candidacy, contender: Contender, session: Session, what: str) -> None:
+        super().__init__(contender, session, what=what)
+        self._candidacy = candidacy
+
+    async def proclaim(self, value: Storable) -> None:
+        """Change what the leader proclaims; the leadership goes on.
+
+        Raises:
+            NotLeaderError: it does not lead any more.
+            OutcomeUnknownError: the answer was lost.
+        """
+        if self._given_up or self.lost.is_set():
+            raise NotLeaderError(f"cannot proclaim: {self.lost_error()}")
+        try:
+            result = await self._candidacy.client.txn(
+                when=[self.guard()], then=[Put(self.key, value, lease=self.session)]
+            )
+        except LeaseNotFoundError:
+            raise NotLeaderError(f"cannot proclaim: {self._what} is no longer held, its lease is gone") from None
+        if not result:
+            raise NotLeaderError(f"cannot proclaim: {self.lost_error()}")
+
+    async def resign(self) -> bool:
+        """Give the leadership up. Runs to its end despite cancellation; may be called again.
+
+        Returns:
+            Whether it led until now; False when the leadership had been lost.
+        """
+        return False if self._given_up else await self._candidacy.release()
+
+
+class _Candidacy(Acquirable[Leadership]):
+    """One candidate: what it acquires is the leadership."""
+
+    _WAITED_FOR = "somebody else leads"
+
+    def __init__(self, client: Client, name: str, **options: Unpack[HoldOptions]) -> None:
+        super().__init__(client, f"leadership of {name!r}", **options)
+        self.client = client
+        self._name = name
+
+    def _contenders(self, session: Session) -> Sequence[Contender]:
+        return [Contender(self.client, self._name, session, self._owner)]
+
+    def _hold(self, places: Sequence[Contender], session: Session) -> Leadership:
+        return Leadership(self, places[0], session, self._what)
+
+
+class Election:
+    """An election for a name.
+
+    Args:
+        client: The client.
+        name: What is led, below the client's namespace.
+        ttl: Seconds after which another candidate leads when this process dies; for sessions of the election's own.
+        session: A session to stand with, instead of one for each campaign.
+        on_lost: What a loss does to the body of ``async with election.lead(...)``: ``"cancel"`` or ``"event"``.
+
+    ::
+
+        election = Election(kv, "elections/reports", ttl=10)
+        async with election.lead("10.0.0.5:8443") as leadership:
+            await kv.txn(when=[leadership.guard()], then=[Put("report", "...")])
+
+        async for leader in election.observe():
+            print(leader.text if leader else "nobody leads")
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str | bytes,
+        *,
+        ttl: int | timedelta = 10,
+        session: Session | None = None,
+        on_lost: OnLost = "cancel",
+    ) -> None:
+        self._client = check_client(client)
+        self.name = to_text(to_bytes(name))
+        self._prefix = queue_prefix(name)
+        self._ttl = ttl
+        self._session = session
+        self._on_lost = on_lost
+        self._candidacy()  # refuses wrong arguments here and now
+
+    def _candidacy(self, value: Storable | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
+        return _Candidacy(
+            self._client,
+            self.name,
+            ttl=self._ttl,
+            session=self._session,
+            on_lost=self._on_lost,
+            owner=None if value is None else to_value(value),
+            timeout=timeout,
+        )
+
+    async def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
+        """Stand for election and wait to be elected.
+
+        Args:
+            value: What to proclaim; host and process id by default.
+            timeout: Seconds to wait; for ever when None.
+
+        Raises:
+            AcquireTimeoutError: the time passed. The candidacy is withdrawn.
+            SessionLostError: the session ended; a candidate without one stands no longer.
+            ClientError: the servers refused.
+        """
+        return await self._candidacy(value).acquire(timeout=timeout)
+
+    def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
+        """Return a context manager that campaigns, runs its body while leader, and resigns.
+
+        On loss the body is cancelled and :class:`~recipes.errors.SessionLostError` raised, unless ``on_lost="event"``.
+        """
+        return LeadContext(self._candidacy(value, timeout))
+
+    async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
+        """Return who leads now, None when nobody does."""
+        item = await oldest_leased(self._client, self._prefix, timeout=timeout)
+        return None if item is None else Leader(item)
+
+    async def observe(self) -> AsyncGenerator[Leader | None, None]:
+        """Follow who leads: yields the present leader, or None, at once, then each change and each proclamation.
+
+        Never yields an older leader after a newer one, unless the store was wiped or restored from a backup: then the
+        leaders of the store as it is now follow. A slow reader misses nothing but may lag behind.
+        """
+        observer = _Observer(self._client, self._prefix)
+        try:
+            await observer.mirror.start()
+            while True:
+                yield await observer.next()
+        finally:
+            await observer.mirror.close()
+
+    def __repr__(self) -> str:
+        return f"Election({self.name!r})"
+
+
+class LeadContext:
+    """The context manager behind :meth:`Election.lead`."""
+
+    def __init__(self, candidacy: _Candidacy) -> None:
+        self._candidacy = candidacy
+
+    async def __aenter__(self) -> Leadership:
+        return await self._candidacy.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._candidacy.__aexit__(kind, error, traceback)
+
+
+class _Observer:
+    """The leaders in their order: the smallest create revision after each revision of the prefix."""
+
+    def __init__(self, client: Client, prefix: bytes) -> None:
+        self._cut = len(client.namespace)
+        self._candidates: dict[bytes, kv_pb2.KeyValue] = {}
+        self._first: kv_pb2.KeyValue | None = None  # None also while it has to be sought
+        self._queue: deque[Leader | None] = deque()
+        self._last: Leader | None = None
+        self._told = False
+        self._condition = Condition()
+        self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._condition.end)
+
+    def _changed(self, changes: list[Change]) -> None:
+        revision = 0
+        for change in changes:
+            if revision and change.revision != revision:
+                self._look()
+            revision = change.revision
+            if (first := self._first) is not None and (
+                change.key == first.key or (change.new is not None and _created(change.new) < _created(first))
+            ):
+                self._first = None
+            if change.new is None or not change.new.lease:  # a key without a lease is data
+                self._candidates.pop(change.key, None)
+            else:
+                self._candidates[change.key] = change.new
+        self._look()
+
+    def _look(self) -> None:
+        if self._first is None:
+            self._first = min(self._candidates.values(), key=_created, default=None)
+        first = self._first
+        leader = None if first is None else Leader(KeyValue(first, self._cut))
+        if self._told and leader == self._last:
+            return
+        self._told, self._last = True, leader
+        self._queue.append(leader)
+        self._condition.notify_all()
+
+    async def next(self) -> Leader | None:
+        self.mirror.wake()
+        while not self._queue:
+            await self._condition.wait()
+        return self._queue.popleft()
+
+
+def _created(raw: kv_pb2.KeyValue) -> int:
+    return raw.create_revision

@@ -1,0 +1,141 @@
+"""Several locks at once: all or none.
+
+The keys are those of :class:`~recipes.locks.lock.Lock`, so single locks and multi-locks exclude each other. The names
+are always taken in the same order, whatever the caller's, so two multi-locks never wait for each other in a circle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+
+from recipes._base.arguments import check_client
+from recipes._base.lifecycle import any_thread
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.session import LostEvent, Session
+from recipes.client.txn import Compare
+from recipes.errors import SessionLostError
+from recipes.locks.acquirable import Acquirable
+from recipes.locks.contender import Contender
+from recipes.locks.lock import HeldLock
+from recipes.locks.lock_loss import OnLost
+
+
+class HeldLocks:
+    """Locks that are held together: ``held["accounts/ada"]`` is one of them, iterating gives all, ordered by name.
+
+    Attributes:
+        session: What keeps them.
+        lost: Set when any of them is lost.
+    """
+
+    def __init__(self, locks: dict[str, HeldLock], session: Session) -> None:
+        self._locks = locks
+        self._given_up = False
+        self.session = session
+        self.lost = LostEvent(lambda: any(lock.lost.is_set() for lock in locks.values()))
+        for lock in locks.values():
+            lock.lost.add_callback(self.lost.set)
+
+    def _dismiss(self) -> None:
+        self._given_up = True
+        for lock in self._locks.values():
+            lock._dismiss()
+
+    def __getitem__(self, name: str | bytes) -> HeldLock:
+        return self._locks[to_text(to_bytes(name))]
+
+    def __iter__(self) -> Iterator[HeldLock]:
+        return iter(self._locks.values())
+
+    def __len__(self) -> int:
+        return len(self._locks)
+
+    @any_thread
+    def guards(self) -> list[Compare]:
+        """Return the conditions that all of them are still held, for a txn's ``when``.
+
+        ::
+
+            await kv.txn(when=held.guards(), then=[Put("result", "...")])
+        """
+        return [lock.guard() for lock in self]
+
+    @any_thread
+    def check(self) -> None:
+        """Raise if any is lost.
+
+        Raises:
+            SessionLostError: it is.
+        """
+        if self.lost.is_set():
+            raise self.lost_error()
+
+    @any_thread
+    def lost_error(self) -> SessionLostError:
+        """Return an error that says what was lost and why."""
+        return next((lock for lock in self if lock.lost.is_set()), next(iter(self))).lost_error()
+
+    def __repr__(self) -> str:
+        return f"HeldLocks({', '.join(map(repr, self._locks))}, lost={self.lost.is_set()})"
+
+
+class MultiLock(Acquirable[HeldLocks]):
+    """Locks on several names, acquired together.
+
+    Tasks may share an object: each acquires all locks for itself and waits for the others.
+
+    Args:
+        client: The client.
+        names: What is locked, below the client's namespace; in any order.
+        ttl: Seconds after which others get the locks when this process dies; for a session of its own.
+        session: A session to hold the locks with, instead of one of its own; then ``ttl`` is the session's.
+        on_lost: What the loss of any does to the body of ``async with``: ``"cancel"`` cancels it and raises
+            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
+        owner: Text stored in the keys for people who look; host and process id by default.
+        timeout: Seconds that ``async with`` waits for all of them; for ever when None.
+
+    ::
+
+        async with MultiLock(kv, ["accounts/ada", "accounts/bob"]) as held:
+            await kv.txn(when=held.guards(), then=[Put("balances/ada", "5"), Put("balances/bob", "7")])
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        names: Iterable[str | bytes],
+        *,
+        ttl: int | timedelta = 10,
+        session: Session | None = None,
+        on_lost: OnLost = "cancel",
+        owner: str | bytes | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> None:
+        check_client(client)
+        if isinstance(names, str | bytes):
+            raise TypeError(f"names={names!r}: give a list of names; for a single one there is Lock")
+        raw = [to_bytes(name) for name in names]
+        self._names = sorted(set(raw))
+        if not self._names or b"" in self._names or len(self._names) < len(raw):
+            raise ValueError(f"names={[to_text(name) for name in raw]!r}: give one or more names, none empty or twice")
+        super().__init__(
+            client,
+            f"locks {', '.join(repr(to_text(name)) for name in self._names)}",
+            ttl=ttl,
+            session=session,
+            on_lost=on_lost,
+            owner=owner,
+            timeout=timeout,
+        )
+
+    def _contenders(self, session: Session) -> Sequence[Contender]:
+        return [Contender(self._client, name, session, self._owner) for name in self._names]
+
+    def _hold(self, places: Sequence[Contender], session: Session) -> HeldLocks:
+        locks = {}
+        for name, place in zip(self._names, places, strict=True):
+            text = to_text(name)
+            locks[text] = HeldLock(place, session, what=f"lock {text!r}")
+        return HeldLocks(locks, session)

@@ -1,0 +1,72 @@
+"""The session of one acquisition, whose lease may come from the one before and go on to the next.
+
+For its holder it is a session like any other, which ends at the release. The lease outlives it only if it surely has no
+key: the holder's keys were seen to be deleted, and the program has not named the lease, as it must to attach a key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from recipes.client.client import Client
+from recipes.client.lease_clock import LeaseClock, SessionState, now
+from recipes.client.session import Session, new_lease_id
+from recipes.client.types import unnamed_leases
+
+
+class OwnSession:
+    """Gives a session its lease, and takes it back.
+
+    Args:
+        client: The client.
+        ttl: The session's ttl.
+
+    Attributes:
+        session: The session; open after :meth:`take_spare` or :meth:`grant`.
+    """
+
+    __slots__ = ("_granted_at", "session")
+
+    def __init__(self, client: Client, ttl: int) -> None:
+        self.session = Session(client, ttl=ttl)
+        self.session._advice = "acquire it again"
+        self._granted_at = 0.0
+
+    def take_spare(self) -> bool:
+        """Open the session with a spare lease; return whether there was one. The servers may have ended it since."""
+        session = self.session
+        spare = session.client._core.spare_leases().take(session.ttl)
+        if spare is None:
+            return False
+        keeper, self._granted_at, _ = spare
+        session._loop = asyncio.get_running_loop()
+        session._lease_id, session._clock, session._keeper = keeper.lease_id, keeper.clock, keeper
+        keeper.notify = session._notify
+        unnamed_leases.add(keeper.lease_id)
+        return True
+
+    async def grant(self, timeout: float) -> None:
+        """Open the session with a new lease."""
+        await self.session.open(timeout=timeout)
+        self._granted_at = now()
+        unnamed_leases.add(self.session._lease_id)
+
+    def pass_on(self) -> bool:
+        """End the session, whose keys are gone, and keep its lease; return False if it has to be closed instead."""
+        session = self.session
+        keeper = session._keeper
+        if keeper is None or keeper.lease_id not in unnamed_leases or session.state is not SessionState.CONNECTED:
+            return False
+        # Who asks from now on gets an id that no server knows, and cannot touch the next holder's lease.
+        session._lease_id = new_lease_id()
+        spares = session.client._core.spare_leases()
+        # Asked again: another thread may have named the lease in between.
+        if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
+            session._lease_id = keeper.lease_id
+            return False
+        unnamed_leases.discard(keeper.lease_id)
+        closed = LeaseClock(0.0, 0.0)
+        closed.lose("it was closed")
+        session._keeper, session._clock = None, closed
+        session._changed(SessionState.LOST)
+        return True

@@ -1,0 +1,153 @@
+"""A read-write lock: many readers or one writer; first come, first served, so neither side starves.
+
+Keys: ``<name>/read/<lease hex>-<unique id>`` and ``<name>/write/..``. A reader waits for the nearest writer before it,
+a writer for the nearest of either side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Unpack
+from weakref import WeakSet
+
+from recipes._base.arguments import check_client
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.session import Session
+from recipes.client.types import KeyValue
+from recipes.locks.acquirable import Acquirable, HoldOptions
+from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.leased_range import leased_keys
+from recipes.locks.lock import HeldLock
+from recipes.locks.lock_loss import OnLost
+from recipes.locks.wait_rules import Exclusive
+
+
+class RWLock:
+    """A read-write lock on a name; makes the objects that are acquired.
+
+    A task that holds one side must release it before it asks for either side again: it would wait for itself. Asking
+    through the same ``RWLock`` is refused with a ``RuntimeError``; there is no upgrade from reading to writing.
+
+    Args:
+        client: The client.
+        name: What is locked, below the client's namespace.
+        ttl: Seconds after which others get the lock when this process dies; for sessions of the locks' own.
+        session: A session to hold the locks with; then ``ttl`` is the session's.
+        on_lost: What a loss does to the body of ``async with``: ``"cancel"`` cancels it and raises
+            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
+        owner: Text stored in the keys for people who look; host and process id by default.
+        timeout: Seconds that ``async with`` waits for the lock; for ever when None.
+
+    ::
+
+        table = RWLock(kv, "tables/users")
+        async with table.read_lock():
+            users = await kv.range("users/", prefix=True)
+        async with table.write_lock() as held:
+            await kv.txn(when=[held.guard()], then=[Put("users/7", "...")])
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str | bytes,
+        *,
+        ttl: int | timedelta = 10,
+        session: Session | None = None,
+        on_lost: OnLost = "cancel",
+        owner: str | bytes | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> None:
+        self._client = check_client(client)
+        self._base = queue_prefix(name)
+        self.name = to_text(to_bytes(name))
+        self._options = HoldOptions(ttl=ttl, session=session, on_lost=on_lost, owner=owner, timeout=timeout)
+        self._sides: WeakSet[ReadWriteSide] = WeakSet()
+        self.read_lock()  # refuses wrong arguments here and now
+
+    def read_lock(self) -> ReadWriteSide:
+        """Return a new lock for reading: held together with other readers."""
+        return self._side("read", b"write")
+
+    def write_lock(self) -> ReadWriteSide:
+        """Return a new lock for writing: held alone."""
+        return self._side("write", b"write", b"read")
+
+    def _side(self, side: str, *rivals: bytes) -> ReadWriteSide:
+        return ReadWriteSide(
+            self._client,
+            f"{side} lock {self.name!r}",
+            self._base + side.encode(),
+            Exclusive(*(queue_prefix(self._base + rival) for rival in rivals)),
+            self._sides,
+            **self._options,
+        )
+
+    async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
+        """Return the keys of those that hold it now, readers or one writer; their values are the owners' texts."""
+        queue = await self.contenders(timeout=timeout)
+        return queue[: self._holding(queue)]
+
+    async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
+        """Return the keys of those that wait, in the order in which they came."""
+        queue = await self.contenders(timeout=timeout)
+        return queue[self._holding(queue) :]
+
+    def _holding(self, queue: Sequence[KeyValue]) -> int:
+        writers = queue_prefix(self._base + b"write")
+        return holding([item.raw_key.startswith(writers) for item in queue])
+
+    async def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
+        """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
+        return await leased_keys(self._client, self._base + b"read/", self._base + b"write/", timeout=timeout)
+
+    def __repr__(self) -> str:
+        return f"RWLock({self.name!r})"
+
+
+class ReadWriteSide(Acquirable[HeldLock]):
+    """One side of a read-write lock; made by :class:`RWLock`."""
+
+    def __init__(
+        self,
+        client: Client,
+        what: str,
+        name: bytes,
+        turn: Exclusive,
+        siblings: WeakSet[ReadWriteSide],
+        **options: Unpack[HoldOptions],
+    ) -> None:
+        super().__init__(client, what, **options)
+        self._name = name
+        self._turn = turn
+        self._siblings = siblings
+        siblings.add(self)
+
+    def _contenders(self, session: Session) -> Sequence[Contender]:
+        return [Contender(self._client, self._name, session, self._owner, self._turn)]
+
+    def _hold(self, places: Sequence[Contender], session: Session) -> HeldLock:
+        return HeldLock(places[0], session, what=self._what)
+
+    def _check_caller(self, who: object) -> None:
+        mine = next((side for side in self._siblings if side is not self and side.is_held_by(who)), None)
+        if mine is not None:
+            raise RuntimeError(
+                f"the caller holds the {mine._what} and would wait for itself: release it before you acquire "
+                f"the {self._what}"
+            )
+
+
+def holding(writing: Sequence[bool]) -> int:
+    """Return how many of a queue hold: the readers before the first writer, or that one if nobody is before it.
+
+    Args:
+        writing: Of each contender, in order, whether it wants to write.
+
+    >>> holding([False, False, True]), holding([True, False]), holding([])
+    (2, 1, 0)
+    """
+    first = next((place for place, writes in enumerate(writing) if writes), len(writing))
+    return first or min(len(writing), 1)

@@ -1,0 +1,1 @@
+"""Smaller building blocks: barriers, counters, STM, cache, group membership, partitioning and rate limiting."""

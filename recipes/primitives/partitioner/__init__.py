@@ -1,0 +1,1 @@
+"""Partition assignment and rebalancing within a group."""

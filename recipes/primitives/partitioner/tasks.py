@@ -1,0 +1,101 @@
+"""Working on the partitions of a member, a task for each: what ``Partitioner.run`` does.
+
+A task ends when its partition is lost, when it was revoked and the time to finish has passed, and when everything ends.
+Work on a thread, which blocking programs have, cannot be cancelled. It sees that ``revoked`` is set; so that is set in
+each of these cases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from types import TracebackType
+from typing import Protocol, TypeVar
+
+from recipes._base.callables import perform
+from recipes.client.session import LostEvent
+from recipes.errors import SessionLostError
+
+logger = logging.getLogger("recipes.partitioner.tasks")
+
+
+class Workable(Protocol):
+    """A partition, as far as the work on it is concerned; released when its ``async with`` is left."""
+
+    revoked: LostEvent
+
+    async def __aenter__(self) -> object: ...
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None: ...
+
+
+P = TypeVar("P", bound=Workable)
+
+
+async def work_on_all(partitions: AsyncIterator[P], work: Callable[[P], Awaitable[None]], *, drain: float) -> None:
+    """Run ``work(partition)`` for each partition that comes, until cancelled or until no more come.
+
+    Args:
+        partitions: The partitions, as they fall to this member.
+        work: Should return soon after ``partition.revoked`` is set.
+        drain: Seconds it is given for that before it is cancelled.
+
+    Raises:
+        Exception: what ``work`` or the next partition raised; the other tasks are cancelled then.
+    """
+    worked_on: set[P] = set()
+
+    async def work_on(partition: P) -> None:
+        worked_on.add(partition)
+        try:
+            await _work_on(partition, work, drain)
+        except Exception:
+            logger.exception("the work on %r failed", partition)  # raising it waits until the others have ended
+            raise
+        finally:
+            worked_on.discard(partition)
+
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            try:
+                async for partition in partitions:
+                    tasks.create_task(work_on(partition), name=f"recipes-{partition!r}")
+            finally:
+                for partition in worked_on:
+                    partition.revoked.set()
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from group
+
+
+async def _work_on(partition: P, work: Callable[[P], Awaitable[None]], drain: float) -> None:
+    loop = asyncio.get_running_loop()
+    limit = asyncio.timeout(None)
+    ended = False
+
+    def revoked() -> None:
+        if not ended:
+            limit.reschedule(loop.time() + drain)
+
+    try:
+        async with partition:
+            try:
+                async with limit:
+                    if partition.revoked.is_set():
+                        revoked()
+                    else:
+                        partition.revoked.add_callback(revoked)
+                    try:
+                        await perform(work, partition)
+                    finally:
+                        ended = True
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+                logger.warning("%r was cancelled: not finished %g s after it was revoked", partition, drain)
+            else:
+                await partition.revoked.wait()
+    except SessionLostError as error:
+        logger.warning("%s", error)

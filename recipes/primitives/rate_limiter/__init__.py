@@ -1,0 +1,1 @@
+"""A cluster-wide rate limit, enforced by a token bucket in each process."""

@@ -1,0 +1,1 @@
+"""Publish/subscribe: topics, retention, subscribers and consumer groups."""

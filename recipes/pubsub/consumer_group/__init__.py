@@ -1,0 +1,1 @@
+"""Consumer groups: shards, committed offsets and dead letters."""

@@ -1,0 +1,138 @@
+"""Counting the messages that retention deleted before a consumer group had handled them.
+
+The count is the key ``topics.groups/<topic>/<group>/lost``; deleting the key resets it. A group that is down cannot
+count, so the process that raises the topic's floor does: it compares the deleted messages with each group's progress as
+of that revision. A running member may have read such a message already, and subtracts it once it is handled. The two
+writes can arrive in either order, so the stored number may be negative for a moment.
+
+Expired messages cannot be listed any more. Their number is estimated from their bucket, assuming a steady rate and one
+message per publish.
+
+Counting is best effort: a failure is logged, and never fails a trim or a consumer.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+from kvserver.errors import Code
+from recipes.client.client import Client
+from recipes.client.txn import Delete, Get, ModRevision, Put
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.subscriber import TopicKeys
+
+logger = logging.getLogger("recipes.groupsubscriber.losses")
+
+FOLDED_BUCKETS = 50
+"""Expired buckets that are removed in one txn, of at most 128 operations."""
+
+
+def lost_count(value: bytes) -> int:
+    """Return the number of lost messages that a group's ``lost`` key stands for."""
+    return max(0, _balance(value))
+
+
+def _balance(value: bytes) -> int:
+    try:
+        return int(value)
+    except ValueError:
+        return 0
+
+
+async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyValue], revision: int) -> None:
+    """Charge messages that were deleted at ``revision`` to each group that had not handled them."""
+
+    def unhandled(shards: Sequence[ShardProgress]) -> int:
+        starts = [keys.span(number, len(shards))[0] for number in range(len(shards))]
+        return sum(
+            not shards[bisect_right(starts, item.raw_key) - 1].has_handled(item.mod_revision) for item in messages
+        )
+
+    await _charge(client, keys, unhandled, revision)
+
+
+async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | timedelta | None = None) -> None:
+    """Raise the floor over the expired buckets, remove their keys, and charge the groups that missed their messages."""
+    found = await client.txn(then=[Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)], timeout=timeout)
+    floor, expired = found.range(0).first, keys.expired(found.range(1))
+    if not expired:
+        return
+    result = await client.txn(
+        when=[ModRevision(keys.floor) == (0 if floor is None else floor.mod_revision)],
+        then=[
+            Put(keys.floor, str(keys.gone(floor, found.range(1)))),
+            *(Delete(bucket.raw_key) for bucket in expired[:FOLDED_BUCKETS]),
+        ],
+        timeout=timeout,
+    )
+
+    def unhandled(shards: Sequence[ShardProgress]) -> int:
+        # The furthest shard stands for the group: an idle shard's record stays behind although it misses nothing.
+        reached = max(keys.gone(floor, ()), *(max(shard.offset, shard.through) for shard in shards))
+        return sum(_estimate_after(bucket, reached) for bucket in expired)
+
+    if result:  # else another process is doing the same
+        await _charge(client, keys, unhandled, result.revision)
+
+
+def _estimate_after(bucket: KeyValue, offset: int) -> int:
+    """Estimate how many of a bucket's messages came after an offset; the key's version counts its publishes."""
+    revisions = bucket.mod_revision - bucket.create_revision + 1
+    return math.ceil(bucket.version * min(revisions, max(0, bucket.mod_revision - offset)) / revisions)
+
+
+async def count_handled_late(client: Client, keys: TopicKeys, group: str, messages: int) -> None:
+    """Subtract messages that a group handled after they were deleted."""
+    try:
+        await _add(client, keys.lost(group), -messages, 0)
+    except ClientError as error:
+        logger.warning("topic %s: lost messages were not counted: %s", keys.name, error)
+
+
+async def _charge(
+    client: Client, keys: TopicKeys, unhandled: Callable[[Sequence[ShardProgress]], int], revision: int
+) -> None:
+    try:
+        for group, shards in (await _progress(client, keys, revision)).items():
+            if lost := unhandled(shards):
+                await _add(client, keys.lost(group), lost, revision)
+    except ClientError as error:
+        level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only publishes
+        logger.log(level, "topic %s: lost messages were not counted: %s", keys.name, error)
+
+
+async def _progress(client: Client, keys: TopicKeys, revision: int) -> dict[str, list[ShardProgress]]:
+    """Return the progress of each group in each of its shards, as of a revision."""
+    found = await client.range(keys.groups, prefix=True, revision=revision)
+    items = {item.key: item for item in found}
+    groups = {}
+    for begin in found:
+        group, _, rest = begin.key.removeprefix(keys.groups).partition("/")
+        if rest != "begin" or (count := await client.get(f"{keys.partitions(group)}count")) is None:
+            continue
+        start = ShardProgress(0 if begin.value == b"oldest" else begin.create_revision)
+        with suppress(ValueError):  # another program's key; ``kvctl topics`` names it
+            records = [items.get(keys.shard(group, number)) for number in range(max(1, int(count.value)))]
+            groups[group] = [start if record is None else ShardProgress.decode(record.value) for record in records]
+    return groups
+
+
+async def _add(client: Client, key: str, messages: int, deleted_at: int) -> None:
+    """Add to a count. A negative one from before the deletion is dropped: 0.3.0 trims without counting."""
+    item = await client.get(key)
+    while True:
+        balance, seen = (0, 0) if item is None else (_balance(item.value), item.mod_revision)
+        if seen < deleted_at:
+            balance = max(0, balance)
+        total = str(balance + messages)
+        result = await client.txn(when=[ModRevision(key) == seen], then=[Put(key, total)], otherwise=[Get(key)])
+        if result:
+            return
+        item = result.range(0).first

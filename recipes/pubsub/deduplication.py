@@ -1,0 +1,70 @@
+"""Recognising a publish whose response was lost, even if retention has deleted its message since.
+
+The message's key proves the publish only while it exists. If the key is missing and the topic's floor has passed a
+revision from before the publish, the store's history decides. That revision is the client's last publish if it was
+recent, so a steady publisher makes no extra request.
+
+A request that is delayed for longer than the topic keeps its retry's message is not recognised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from weakref import WeakKeyDictionary
+
+from recipes.client.client import Client
+from recipes.client.core import Core
+from recipes.client.idempotent_writes import seconds_until
+from recipes.client.lease_clock import now
+from recipes.client.txn import Get
+from recipes.errors import DeadlineExceededError
+from recipes.pubsub.subscriber import TopicKeys
+
+RECENT_SECONDS = 60.0
+"""How long a revision is used as the starting point. The history after an older one may be long, or compacted."""
+
+_recent: WeakKeyDictionary[Core, tuple[int, float]] = WeakKeyDictionary()
+
+
+def note_revision(client: Client, revision: int) -> None:
+    """Remember a revision that the store has just reached."""
+    _recent[client._core] = revision, now()
+
+
+async def recent_revision(client: Client, key: str, timeout: float | timedelta | None) -> int:
+    """Return a revision that the store reached a short time ago; reads ``key`` if none is known."""
+    revision, seen_at = _recent.get(client._core, (0, 0.0))
+    if not revision or now() - seen_at > RECENT_SECONDS:
+        revision = (await client.range(key, count_only=True, timeout=timeout)).revision
+        note_revision(client, revision)
+    return revision
+
+
+async def published_at(client: Client, keys: TopicKeys, key: str, since: int, deadline: float) -> int | None:
+    """Return the offset of the message with this key, None if none was published after revision ``since``.
+
+    Raises:
+        CompactedError: the message may have been deleted, and the history is compacted.
+        ClientError: the servers refused, or could not be reached by ``deadline``.
+    """
+    reads = [Get(key, keys_only=True), Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)]
+    found = await client.txn(then=reads, timeout=seconds_until(deadline))
+    if (message := found.range(0).first) is not None:
+        return message.mod_revision
+    gone = keys.gone(found.range(1).first, found.range(2))
+    if gone <= since:
+        return None
+    try:
+        async with (
+            asyncio.timeout(seconds_until(deadline)),
+            client.watch(keys.messages, prefix=True, start_revision=since + 1, deletes=False) as events,
+        ):
+            while True:  # ``gone`` is the offset of a message, so an event ends this
+                event = await events.next()
+                if any(one.key == key for one in (event, *events.rest(event.revision))):
+                    return event.revision
+                if event.revision >= gone:
+                    return None
+    except TimeoutError as error:
+        raise DeadlineExceededError(f"the history of topic {keys.name!r} was not read in time") from error

@@ -1,0 +1,436 @@
+"""Reading a topic: each message once, in the topic's order, and never a gap without being told.
+
+A subscriber first reads what is there (the replay), then watches from the revision after; when compaction overtakes it,
+it reads again from its last offset. If messages that it had not seen are gone by then, there is a gap, and a
+:class:`Resync` tells of it.
+
+Offsets are revisions of the store. When the store began anew (its data were lost, or an older copy was restored), its
+revisions are lower than those a subscriber has seen: that is a gap too, and the subscriber begins with the oldest
+message of the new store.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, NoReturn, Self, TypeAlias, overload
+
+from kvserver.proto.conventions import prefix_end
+from recipes._base.arguments import TimeLimit
+from recipes._base.callables import check_function, perform
+from recipes._base.lifecycle import Reader
+from recipes._base.serialization import Model, parse_model
+from recipes.client.client import Client
+from recipes.client.forking import Origin
+from recipes.client.key_ranges import to_bytes
+from recipes.client.retry import Retry
+from recipes.client.txn import Get
+from recipes.client.types import Json, KeyValue
+from recipes.client.watcher import Watcher
+from recipes.errors import ClientError, CompactedError, StoreReplacedError
+
+logger = logging.getLogger("recipes.subscriber")
+
+PAGE_MESSAGES = 10_000
+"""Messages in a page of a replay, at most. For each page the server goes through all messages of the topic."""
+
+PAGE_MESSAGES_FIRST = 16
+"""Messages in the first page, before it is known how large they are."""
+
+PAGE_BYTES = 4 * 1024 * 1024
+"""Bytes in a page, if the messages are as large as those in the page before."""
+
+KEY_DIGITS = 8
+"""A message's id begins with the hash of its key, so many hexadecimal digits; they divide a topic into shards."""
+
+HASHES = 16**KEY_DIGITS
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """One message.
+
+    Attributes:
+        topic: The topic's name.
+        id: Unique within the topic.
+        offset: Its place in the topic's order; messages published together share it.
+        value: What was published.
+    """
+
+    topic: str
+    id: str
+    offset: int
+    value: bytes
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8 text."""
+        return self.value.decode()
+
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON; as an instance of ``model`` if a pydantic model or a dataclass is given.
+
+        Raises:
+            ValueError: the value is no JSON, or does not fit the model.
+        """
+        if model is not None:
+            return parse_model(self.value, model)
+        parsed: Json = json.loads(self.value)
+        return parsed
+
+
+@dataclass(frozen=True, slots=True)
+class Resync:
+    """A gap: messages were trimmed or ran out of their time before the subscriber had seen them.
+
+    Attributes:
+        after: The last offset the subscriber had seen, or had asked to go on from.
+        trimmed: The highest offset that is gone. 0 when the store began anew: remembered offsets mean nothing there,
+            and its messages follow from the oldest on.
+    """
+
+    after: int
+    trimmed: int
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            hint = ""
+            if name in Message.__slots__ or name in ("text", "json"):
+                hint = ": messages were lost here; to get nothing but messages, read subscriber.messages()"
+            raise AttributeError(f"'Resync' object has no attribute {name!r}{hint}")
+
+
+Span: TypeAlias = tuple[bytes, bytes]
+"""A range of keys: the first, and the first that no longer belongs to it."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicKeys:
+    """Where a topic has its keys, below the client's namespace.
+
+    Attributes:
+        name: The topic's name.
+    """
+
+    name: str
+
+    @property
+    def messages(self) -> str:
+        """What the keys of messages begin with."""
+        return f"topics/{self.name}/"
+
+    @property
+    def floor(self) -> str:
+        """The key with the highest offset that was trimmed."""
+        return f"topics.floor/{self.name}"
+
+    @property
+    def buckets(self) -> str:
+        """What the keys of time buckets begin with."""
+        return f"topics.buckets/{self.name}/"
+
+    def bucket(self, lease_id: int) -> str:
+        """Return the key that is written with each message of a time bucket."""
+        return f"{self.buckets}{lease_id:x}"
+
+    @property
+    def policy(self) -> str:
+        """The key with the retention limits. Existing roles cover it, and earlier releases see a live bucket."""
+        return f"{self.buckets}policy/live"
+
+    @property
+    def groups(self) -> str:
+        """What the keys of all consumer groups begin with."""
+        return f"topics.groups/{self.name}/"
+
+    def group(self, group: str) -> str:
+        """Return what the keys of a consumer group begin with."""
+        return f"{self.groups}{group}/"
+
+    def shard(self, group: str, number: int) -> str:
+        """Return the key with a group's progress in a shard."""
+        return f"{self.group(group)}shards/{number:04d}"
+
+    def lost(self, group: str) -> str:
+        """Return the key that counts the messages which a group lost to retention."""
+        return f"{self.group(group)}lost"
+
+    def partitioner(self, group: str) -> str:
+        """Return the name of the partitioner that divides the shards among a group's members."""
+        return f"{self.name}@{group}"
+
+    def partitions(self, group: str) -> str:
+        """Return what the keys of that partitioner begin with."""
+        return f"partitions/{self.partitioner(group)}/"
+
+    def dead_letters(self, group: str = "") -> tuple[str, str, str]:
+        """Return the prefixes of dead letters, their large values and revived messages: of one group, or of all."""
+        rest = f"{self.name}/{group}/" if group else f"{self.name}/"
+        return f"topics.dead/{rest}", f"topics.dead.values/{rest}", f"topics.revived/{rest}"
+
+    def span(self, shard: int = 0, shards: int = 1) -> Span:
+        """Return the keys of a shard's messages.
+
+        >>> TopicKeys("t").span(1, 2)
+        (b'topics/t/80000000', b'topics/t0')
+        """
+        prefix = to_bytes(self.messages)
+        first = b"%08x" % (HASHES * shard // shards) if shard else b""
+        end = prefix + b"%08x" % (HASHES * (shard + 1) // shards) if shard + 1 < shards else prefix_end(prefix)
+        return prefix + first, end
+
+    def message(self, item: KeyValue) -> Message:
+        """Return the message of a key."""
+        return Message(self.name, item.key[len(self.messages) :], item.mod_revision, item.value)
+
+    def gone(self, floor: KeyValue | None, buckets: Iterable[KeyValue]) -> int:
+        """Return the highest offset that was trimmed or ran out of its time, 0 when nothing was.
+
+        Args:
+            floor: The topic's floor.
+            buckets: All keys of time buckets; see :mod:`recipes.pubsub.retention`.
+        """
+        return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
+
+    def expired(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
+        """Return the time buckets whose messages have expired, given all keys of time buckets."""
+        items = {item.key: item for item in buckets}
+        return [item for key, item in items.items() if not key.endswith("/live") and f"{key}/live" not in items]
+
+
+class Subscriber(Reader):
+    """Messages in order, one at a time; made by ``Topic.subscribe``. Outages are waited out.
+
+    Read :meth:`messages`. The subscriber itself is an async iterator too, of messages and of a :class:`Resync` where
+    some were lost, for loops that want to act on that in their place.
+
+    Attributes:
+        offset: The offset up to which everything was handed out: what to remember for ``after=``. While several
+            messages share an offset it moves with the last of them.
+        last_gap: Where messages were lost the last time; None if that never happened.
+
+    ::
+
+        async with topic.subscribe(after=remembered) as subscriber:
+            async for message in subscriber.messages():
+                print(message.offset, message.text)
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        keys: TopicKeys,
+        *,
+        after: int | None = None,
+        replay: bool = False,
+        last: int | None = None,
+        span: Span | None = None,
+    ) -> None:
+        self._client = client
+        self._keys = keys
+        self._first, self._end = keys.span() if span is None else span
+        self._last = last
+        self._mode = "now" if after is None and not replay and last is None else "read"
+        self._known = after is not None
+        self._pending: deque[Message | Resync] = deque()
+        self._read_offset = after or 0
+        self._watcher: Watcher | None = None
+        self._page_messages = min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
+        self._closed = False
+        self._retry = Retry(logger, f"topic {keys.name}")
+        self._origin: Origin | None = None
+        self.offset = after or 0
+        self.last_gap: Resync | None = None
+
+    @property
+    def position(self) -> int:
+        """The revision up to which everything was handed out, whether or not anything was published there."""
+        return self.offset if self._pending else max(self.offset, self._read_offset)
+
+    async def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> AsyncIterator[Message]:
+        """Yield messages and nothing else. Where some were lost, that is logged, and ``last_gap`` says it.
+
+        Args:
+            on_gap: Called with a :class:`Resync` before the first message after a gap.
+        """
+        if on_gap is not None:
+            check_function("on_gap", on_gap)
+        async for found in self:
+            if isinstance(found, Message):
+                yield found
+                continue
+            logger.warning("topic %s: messages after offset %d are gone: %s", self._keys.name, found.after, found)
+            if on_gap is not None:
+                await perform(on_gap, found)
+
+    async def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
+        """Return the next message, or a :class:`Resync` where some were lost.
+
+        Args:
+            timeout: Seconds to wait; for ever when None.
+
+        Raises:
+            TimeoutError: there was none in time; the subscription goes on.
+            ForkedError: the subscription was opened before the fork.
+        """
+        async with TimeLimit(timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}"):
+            return await self.__anext__()
+
+    async def __anext__(self) -> Message | Resync:
+        self._check_process()
+        while not self._pending:
+            if self._closed:
+                raise StopAsyncIteration
+            if self._watcher is None:
+                try:
+                    await self._begin()
+                    self._retry.reset()
+                except ClientError as error:
+                    if not self._closed:
+                        await self._retry.after(error)
+                continue
+            try:
+                event = await self._watcher.next()
+            except CompactedError as error:
+                # Overtaken while out of touch: read what is left, then watch again.
+                self._stop_watching()
+                if isinstance(error, StoreReplacedError):
+                    self._begin_anew()
+                self._mode = "read"
+                self._known = self._read_offset > 0
+                continue
+            self._read_offset = event.revision
+            self._pending.extend(self._keys.message(one.item) for one in (event, *self._watcher.rest(event.revision)))
+        found = self._pending.popleft()
+        if isinstance(found, Resync):
+            self.last_gap = found
+        elif not (self._pending and _offset(self._pending[0]) == found.offset):
+            self.offset = found.offset
+        return found
+
+    def _check_process(self) -> None:
+        """Refuse to go on in a forked child: parent and child would both go on from the same offset."""
+        if self._origin is None:
+            self._origin = Origin()
+        self._origin.check(f"the subscription to topic {self._keys.name!r}")
+
+    async def _begin(self) -> None:
+        """Read a page of what is stored, or begin to watch when all is read."""
+        if self._mode == "now":
+            watcher = self._watcher = self._client.watch(self._first, range_end=self._end, deletes=False)
+            self._read_offset = self.offset = await watcher.started()
+            return
+        if self._last is not None:
+            newest = await self._client.range(
+                self._first, range_end=self._end, sort_by="mod", descending=True, limit=self._last, keys_only=True
+            )
+            self._read_offset = newest[-1].mod_revision - 1 if newest else newest.revision
+            self._last = None
+            self._known = True
+        if await self._read_page() and not self._closed:
+            self._mode = "watch"
+            self._watcher = self._client.watch(
+                self._first, range_end=self._end, deletes=False, start_revision=self._read_offset + 1, progress=True
+            )
+
+    async def _stored(self) -> AsyncIterator[Message]:
+        """Yield the messages that are stored now, a page at a time, without following the topic."""
+        complete = False
+        while not complete:
+            complete = await self._read_page()
+            while self._pending:
+                if isinstance(found := self._pending.popleft(), Message):
+                    yield found
+
+    async def _read_page(self) -> bool:
+        """Read messages after the offset; return whether that was all."""
+        after, limit = self._read_offset, self._page_messages
+        result = await self._client.txn(
+            then=[
+                Get(self._first, range_end=self._end, min_mod_revision=after + 1, sort_by="mod", limit=limit),
+                Get(self._keys.floor),
+                Get(self._keys.buckets, prefix=True, keys_only=True),
+            ]
+        )
+        page = result.range(0)
+        gone = self._keys.gone(result.range(1).first, result.range(2))
+        if result.revision < after:  # reads are linearizable: no member lags behind like this
+            self._begin_anew()
+            self._known = False
+            return False
+        if self._known and gone > after:
+            self._pending.append(Resync(after, gone))
+        self._known = True
+        items = list(page)
+        if size := sum(len(item.value) for item in items):
+            self._page_messages = min(PAGE_MESSAGES, max(1, PAGE_BYTES * len(items) // size))
+        if page.more:
+            whole = [item for item in items if item.mod_revision < items[-1].mod_revision]
+            if not whole:
+                revision = items[0].mod_revision
+                together = await self._client.range(
+                    self._first, range_end=self._end, min_mod_revision=revision, max_mod_revision=revision
+                )
+                whole = list(together)
+            items = whole
+        items.sort(key=_order)
+        self._pending.extend(map(self._keys.message, items))
+        if page.more:
+            self._read_offset = items[-1].mod_revision if items else after
+            return False
+        self._read_offset = result.revision
+        return True
+
+    def _begin_anew(self) -> None:
+        """Tell that the store is another one, and go on with its oldest message."""
+        self._pending.append(Resync(self._read_offset, trimmed=0))
+        self._read_offset = self.offset = 0
+
+    def _rest(self, offset: int) -> list[Message]:
+        """Return the messages of an offset that were not read yet, without waiting: they arrive together."""
+        found = []
+        while self._pending and isinstance(one := self._pending[0], Message) and one.offset == offset:
+            found.append(one)
+            self._pending.popleft()
+        self.offset = max(self.offset, offset)
+        return found
+
+    def _stop_watching(self) -> None:
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            watcher.close()
+
+    def close(self) -> None:
+        """End the subscription; a reader sees its end. May be called again."""
+        self._closed = True
+        self._pending.clear()
+        if self._watcher is not None:
+            self._watcher.close()
+
+    async def __aenter__(self) -> Self:
+        self._check_process()
+        if self._mode == "now":
+            await self._begin()
+        return self
+
+    def __repr__(self) -> str:
+        return f"Subscriber({self._keys.name!r}, offset={self.offset})"
+
+
+def _order(item: KeyValue) -> tuple[int, bytes]:
+    return item.mod_revision, item.raw_key
+
+
+def _offset(message: Message | Resync) -> int:
+    return message.offset if isinstance(message, Message) else -1

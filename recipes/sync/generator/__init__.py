@@ -1,1 +1,0 @@
-"""Writes the blocking proxies; see ``python -m recipes.sync.generator``."""

@@ -1,0 +1,115 @@
+"""Data goes from kvserver to genuine etcd and back, and nobody can see a difference."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvserver.errors import DataDirError
+from kvserver.node.start.bootstrap import Identity
+from kvserver.node.start.data_dir import open_data_dir
+from kvserver.storage import OsFileSystem
+from recipes import Client
+from recipes.ctl.cli import main
+from tests.bbolt.pictures import add_users, check_alice, live, picture_of, restored_etcd, root
+from tests.support.clusters import ClusterProcesses
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+
+async def test_genuine_etcd_goes_on_with_a_snapshot_of_ours(tmp_path: Path) -> None:
+    snapshot = tmp_path / "ours.db"
+    with NodeProcess() as node:
+        async with Client(node.endpoint, timeout=30) as kv:
+            await live(kv, seed=1)
+            await add_users(kv)
+            before = await picture_of(kv)
+            await kv.maintenance.save_snapshot(snapshot)
+    with restored_etcd(snapshot, tmp_path / "etcd") as etcd:
+        async with Client(etcd.endpoint, timeout=30) as kv:
+            assert await picture_of(kv) == before
+            await live_on(kv)
+            await kv.auth.enable()
+        await check_alice(etcd.endpoint)
+
+
+async def test_kvserver_goes_on_with_a_snapshot_of_genuine_etcd(tmp_path: Path) -> None:
+    snapshot = tmp_path / "theirs.db"
+    with GenuineEtcd(release=newest(), args=["--unsafe-no-fsync", "--bcrypt-cost=4"]) as etcd:
+        async with Client(etcd.endpoint, timeout=30) as kv:
+            await live(kv, seed=2)
+            await add_users(kv)
+            await kv.auth.enable()
+        async with root(etcd.endpoint) as kv:
+            before = await picture_of(kv)
+            await kv.maintenance.save_snapshot(snapshot)
+    made = tmp_path / "made"
+    arguments = ["snapshot", "restore", str(snapshot), f"--data-dir={made}", "--bump-revision=0"]
+    assert await asyncio.to_thread(main, arguments, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
+    with NodeProcess(data_dir=made) as node:
+        async with root(node.endpoint) as kv:
+            assert await picture_of(kv) == before
+            await live_on(kv)
+        await check_alice(node.endpoint)
+
+
+async def test_the_directory_of_a_stopped_etcd_is_taken_over_unless_writes_are_missing(tmp_path: Path) -> None:
+    etcd = GenuineEtcd(release=newest(), data_dir=tmp_path / "etcd")
+    database = tmp_path / "etcd" / "member" / "snap" / "db"
+    for value in ("old", "new"):
+        with etcd:
+            async with Client(etcd.endpoint, timeout=30) as kv:
+                await kv.put("key", value)
+        shutil.copy(database, tmp_path / value)
+    with pytest.raises(DataDirError, match=f"restore {database} --skip-hash-check --data-dir NEW"):
+        open_data_dir(OsFileSystem(), tmp_path / "etcd", tmp_path / "log", lambda _: Identity(1, 2))
+
+    def restore(name: str) -> tuple[int, str]:
+        arguments = ["snapshot", "restore", str(database), "--skip-hash-check", f"--data-dir={tmp_path / name}"]
+        errors = io.BytesIO()
+        return main(arguments, io.BytesIO(), io.BytesIO(), errors, {}), errors.getvalue().decode()
+
+    assert (await asyncio.to_thread(restore, "made"))[0] == 0
+    with NodeProcess(data_dir=tmp_path / "made") as node:
+        async with Client(node.endpoint, timeout=30) as kv:
+            assert (await kv.get("key")).value == b"new"  # type: ignore[union-attr]
+    shutil.copy(tmp_path / "old", database)
+    code, errors = await asyncio.to_thread(restore, "late")
+    assert code == 1
+    assert "etcd was not stopped cleanly, and writes would be missing" in errors
+
+
+async def test_a_cluster_begins_with_a_snapshot_as_etcd_does(tmp_path: Path) -> None:
+    """Three members, raised by as much, have the hash that genuine etcd has."""
+    snapshot = tmp_path / "ours.db"
+    with ClusterProcesses() as cluster:
+        async with Client(cluster.endpoints.split(","), timeout=30) as kv:
+            await live(kv, seed=3)
+            before = await picture_of(kv)
+            await kv.maintenance.save_snapshot(snapshot, cluster["m2"].endpoint)
+    with ClusterProcesses(args=[f"--initial-snapshot={snapshot}"]) as cluster:
+        async with Client(cluster.endpoints.split(","), timeout=30) as kv:
+            after = await picture_of(kv)
+            hashes = {
+                await kv.maintenance.hash_kv(member.endpoint, revision=after.revision)
+                for member in cluster.members.values()
+            }
+    assert after.keys == {after.revision: before.keys[before.revision]}
+    assert (after.leases, after.users) == (before.leases, before.users)
+    flags = (f"--bump-revision={after.revision - before.revision}", "--mark-compacted")
+    with restored_etcd(snapshot, tmp_path / "etcd", *flags) as etcd:
+        async with Client(etcd.endpoint, timeout=30) as kv:
+            assert hashes == {await kv.maintenance.hash_kv(revision=after.revision)}
+
+
+async def live_on(kv: Client) -> None:
+    """Check that a restored server takes writes, and compacts what it was given."""
+    written = await kv.put("after", "the restore")
+    await kv.compact(written.revision, physical=True)
+    assert (await kv.maintenance.hash_kv()).compact_revision == written.revision

@@ -1,0 +1,280 @@
+"""Workers on three members, in rounds of faults.
+
+A round injects each process fault once, in a seeded order, while the proxy keeps dropping responses and delaying
+requests. It ends when every kind of work has made progress, so a slow machine takes longer but checks no less. The seed
+fixes the faults, not the timing of the processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import shutil
+import signal
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+from recipes import Client, CompactedError, Get, OutcomeUnknownError, Queue
+from tests.campaigns.chaos.history import FILES, MAX_TRIES, ORDERS, POISON, STYLES, WORK, DeadLetter, History, Write
+from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
+from tests.campaigns.chaos.worker import CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of
+from tests.campaigns.soak.campaign import Program
+from tests.support.clusters import OURS, ClusterProcesses
+
+PATIENCE_SECONDS = 120.0
+"""What takes longer has stalled."""
+
+POLL_SECONDS = 0.2
+
+WORKERS = [*(("all", style) for style in STYLES * 2), (FILES, "")]
+"""Role and style. The worker of the files gets a random style at each start."""
+
+PATTERNS = (PAYLOAD, PAYLOAD, f"journal/{ORDERS}", "/claims/", "locks/", "elections/", "fires", "")
+"""What the proxy aims at: puts, acknowledgements, claims, locks, elections, cron, and any request."""
+
+PERMANENT = ("journal/", "fires/", "fires.last/", *(f"queues/{name}/voided/puts" for name in MAX_TRIES))
+"""Prefixes of the keys that are meant to stay."""
+
+
+class StalledError(Exception):
+    """The campaign cannot go on."""
+
+
+class Campaign:
+    """One campaign.
+
+    Args:
+        directory: For the logs and the events file.
+        seed: Of the faults.
+        program: The server.
+        planted: The name of a bug for the workers, see :mod:`tests.campaigns.chaos.planted`.
+    """
+
+    def __init__(self, directory: Path, seed: int, *, program: Sequence[str] = OURS, planted: str = "") -> None:
+        self._directory = directory
+        self._seed = seed
+        self._planted = planted
+        self._cluster = ClusterProcesses(program)
+        self._members = list(self._cluster.members.values())
+        self._proxy = Proxy([member.endpoint for member in self._members])
+        self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS)
+        self._rng = Random(seed)
+        self._starts = itertools.count()
+        self._workers: dict[int, Program] = {}
+        self._events = directory / "events"
+        self._events_read = 0
+        self._pids: dict[str, set[int]] = {"ready": set(), "consuming": set(), "idle": set()}
+        self._history = History()
+
+    def run(self, seconds: float) -> History:
+        """Inject faults for at least so long and at least one round, let the work finish, and return the evidence."""
+        self._events.touch()
+        with self._cluster:
+            try:
+                asyncio.run(self._run(seconds))
+            finally:
+                for member in self._members:
+                    shutil.copy(member.log_path, self._directory / f"{member.name}.log")
+        return self._history
+
+    async def _run(self, seconds: float) -> None:
+        async with self._kv, self._proxy:
+            try:
+                for slot in range(len(WORKERS)):
+                    self._start(slot)
+                await self._until(lambda: self._not_yet("ready"), "workers did not start")
+                await self._storm(seconds)
+                await self._finish()
+            except StalledError as error:
+                self._history.errors.append(str(error))
+                for worker in self._workers.values():
+                    worker.send(signal.SIGUSR2)  # stacks go to its log
+            finally:
+                try:
+                    await self._collect()
+                finally:
+                    for worker in self._workers.values():
+                        worker.kill()
+
+    # workers
+
+    def _start(self, slot: int) -> None:
+        number = next(self._starts)
+        seed = f"{self._seed}-{number}"
+        role, style = WORKERS[slot]
+        style = style or Random(seed).choice(STYLES)
+        arguments = (self._proxy.endpoints, str(self._events), role, style, seed, self._planted)
+        self._workers[slot] = Program(
+            f"{number}-{role}-{style}", self._directory, "tests.campaigns.chaos.worker", *arguments
+        )
+
+    def _supervise(self) -> None:
+        """Read new events, and restart the worker that a poison item has killed."""
+        with self._events.open("rb") as events:
+            events.seek(self._events_read)
+            lines = [line for line in events if line.endswith(b"\n")]
+        self._events_read += sum(map(len, lines))
+        for kind, value in map(json.loads, lines):
+            if kind in self._pids:
+                self._pids[kind].add(value)
+            else:
+                getattr(self._history, kind).append(value)
+        for slot, worker in self._workers.items():
+            if worker.returncode is not None:
+                if worker.returncode != CRASH_EXIT_CODE:
+                    raise StalledError(
+                        f"{worker.name} exited with {worker.returncode}:\n{worker.log.read_text()[-3000:]}"
+                    )
+                self._start(slot)
+
+    async def _not_yet(self, state: str) -> list[str]:
+        return [worker.name for worker in self._workers.values() if worker.pid not in self._pids[state]]
+
+    async def _wait(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            await asyncio.sleep(POLL_SECONDS)
+            self._supervise()
+
+    async def _remaining(self, pending: Callable[[], Awaitable[list[str]]]) -> list[str]:
+        """Wait until nothing is pending; return what still is when patience runs out."""
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        while (left := await pending()) and time.monotonic() < deadline:
+            await self._wait(POLL_SECONDS)
+        return left
+
+    async def _until(self, pending: Callable[[], Awaitable[list[str]]], failure: str) -> None:
+        if left := await self._remaining(pending):
+            raise StalledError(f"{failure} in {PATIENCE_SECONDS:g} s: {', '.join(left)}")
+
+    # faults
+
+    async def _storm(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        network = asyncio.create_task(self._disturb_network())
+        try:
+            while not self._history.rounds or time.monotonic() < end:
+                await self._round()
+                self._history.rounds += 1
+        finally:
+            network.cancel()
+            self._proxy.armed.clear()
+
+    async def _disturb_network(self) -> None:
+        rng = Random(self._seed)
+        while True:
+            fault = Fault(rng.choice((DROPPED, LATE)), rng.choice(PATTERNS).encode(), rng.uniform(0.2, 1.5))
+            self._proxy.armed[fault.pattern] = fault
+            await asyncio.sleep(rng.uniform(0.1, 0.7))
+
+    async def _round(self) -> None:
+        before = await self._progress()
+        await self._put_files()
+        faults = {
+            "worker killed": self._kill_worker,
+            "worker paused": self._pause_worker,
+            "leader killed": self._kill_leader,
+            "compaction": self._compact,
+        }
+        for name in self._rng.sample(list(faults), len(faults)):
+            await self._wait(self._rng.uniform(0.3, 3))
+            await faults[name]()
+            self._history.faults[name] += 1
+
+        async def stalled() -> list[str]:
+            return [name for name, count in (await self._progress()).items() if count == before[name]]
+
+        await self._until(stalled, "no progress")
+
+    async def _progress(self) -> dict[str, int]:
+        counts = await self._kv.txn(then=[Get(f"journal/{name}/", prefix=True, count_only=True) for name in WORK])
+        writes = {name: counts.range(index).count for index, name in enumerate(WORK)}
+        return {**writes, **{kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)}}
+
+    async def _put_files(self) -> None:
+        """Put a poison item among healthy ones, unless the last batch is still there. No member is down now."""
+        if await self._backlog(FILES):
+            return
+        items = [f"{kind}-{self._history.rounds}" for kind in (POISON, "a", "b", "c")]
+        await queue_of(Queue, self._kv, FILES).put_many([PAYLOAD + item for item in items])
+        self._history.put += items
+
+    async def _kill_worker(self) -> None:
+        slot = self._rng.randrange(len(WORKERS))
+        self._workers[slot].kill()
+        self._start(slot)
+
+    async def _pause_worker(self) -> None:
+        """Stop a worker, usually beyond its TTL."""
+        worker = self._workers[self._rng.randrange(len(WORKERS))]
+        worker.send(signal.SIGSTOP)
+        await self._wait(TTL * self._rng.uniform(0.8, 1.6))
+        worker.send(signal.SIGCONT)
+
+    async def _kill_leader(self) -> None:
+        leaders = []
+
+        async def leaderless() -> list[str]:
+            leaders[:] = [one for one in self._members if (await self._kv.maintenance.status(one.endpoint)).is_leader]
+            return [] if leaders else list(self._cluster.members)
+
+        await self._until(leaderless, "no leader")
+        leaders[0].kill()
+        await self._wait(self._rng.uniform(0.2, 1.5))
+        leaders[0].start(wait=False)
+        await asyncio.to_thread(leaders[0].wait_ready, PATIENCE_SECONDS)
+
+    async def _compact(self) -> None:
+        revision = (await self._kv.range("journal/")).revision
+        with suppress(CompactedError, OutcomeUnknownError):  # no write since the last one, or an election
+            await self._kv.compact(revision)
+
+    # the end
+
+    async def _finish(self) -> None:
+        """Let the queues drain, stop the work, and see what stays in the store while the clients are still open."""
+
+        async def network_faults() -> list[str]:
+            return [f"{self._proxy.in_progress} faults"] if self._proxy.in_progress else []
+
+        await self._until(network_faults, "the proxy did not finish")
+        await self._until(lambda: self._backlog(FILES), "the queue did not drain")
+        await self._until(lambda: self._not_yet("ready"), "workers did not start")
+        await self._signal(signal.SIGUSR1, "consuming")
+        await self._until(lambda: self._backlog(ORDERS), "the queue did not drain")
+        await self._signal(signal.SIGTERM, "idle")
+        await self._take_dead_letters()
+        self._history.leftovers = await self._remaining(self._leftovers)
+
+    async def _signal(self, number: signal.Signals, state: str) -> None:
+        for worker in self._workers.values():
+            worker.send(number)
+        await self._until(lambda: self._not_yet(state), f"workers were not {state}")
+
+    async def _backlog(self, name: str) -> list[str]:
+        stats = await queue_of(Queue, self._kv, name).stats()
+        return [f"{name}: {stats}"] if stats.ready or stats.delayed else []
+
+    async def _take_dead_letters(self) -> None:
+        for name in MAX_TRIES:
+            queue = queue_of(Queue, self._kv, name)
+            while letters := await queue.dead_letters():
+                for letter in letters:
+                    self._history.dead_letters.append(DeadLetter(name, item_of(letter), letter.tries))
+                    await queue.discard(letter)
+
+    async def _leftovers(self) -> list[str]:
+        if leases := await self._kv.leases():
+            return [f"lease {lease:x}" for lease in leases]
+        return [f"key {item.key}" async for item in self._kv.scan("") if not item.key.startswith(PERMANENT)]
+
+    async def _collect(self) -> None:
+        history = self._history
+        history.faults.update({kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)})
+        async for item in self._kv.scan("journal/"):
+            _, activity, style, subject, token, _ = item.key.split("/")
+            history.writes.append(Write(activity, style, subject, int(token), item.create_revision, item.version))

@@ -1,0 +1,173 @@
+"""What a chaos campaign recorded, and the checkers that judge it.
+
+No checker reads a clock. A holder that was paused beyond its lease may still believe that it holds a lock, which is
+no violation. So exclusion is judged by the *guarded* writes that the store accepted, in the order of their revisions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from tests.campaigns.chaos.proxy import DROPPED, LATE
+
+ASYNC, BLOCKING = STYLES = ("async", "blocking")
+
+EXCLUSIVE = ("lock", "shared", "nested", "leader", "cron")
+"""Activities with one holder at a time: a plain lock, a reentrant lock that tasks share, a lock on the session of
+another lock, a leadership, and the runs of a cron job."""
+
+ORDERS, FILES = "orders", "files"
+MAX_TRIES = {ORDERS: 1000, FILES: 3}
+"""The queues. No order can use up its attempts. Among the files are poison items, which kill their worker."""
+
+POISON = "poison"
+REVIVED = "revived"
+"""The activity of a write that succeeds only if a lost lock is kept alive by the lease of another lock."""
+
+WORK = (
+    *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS) for style in STYLES),
+    *("shared", "leader", "cron"),
+)
+"""Each of these, an activity or an activity in one style, has to make progress in every round of faults."""
+
+FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", DROPPED, LATE)
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """A write that the store accepted under a guard, or as part of an acknowledgement.
+
+    Attributes:
+        activity: One of :data:`EXCLUSIVE`, the name of a queue, or :data:`REVIVED`.
+        style: That of the worker.
+        subject: The id of the critical section, or the item.
+        token: The holder's fencing token.
+        revision: When it was first applied.
+        times: How often it was applied.
+    """
+
+    activity: str
+    style: str
+    subject: str
+    token: int
+    revision: int
+    times: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An item that a queue gave up, after so many attempts."""
+
+    queue: str
+    item: str
+    tries: int
+
+
+@dataclass(slots=True)
+class History:
+    """The evidence of one campaign.
+
+    Attributes:
+        writes: From the store.
+        dead_letters: From the store.
+        put: The items whose ``put`` returned.
+        rejected: The items whose ``put`` failed with an error that promises that it had no effect.
+        cron_runs: The scheduled time of each call of the cron handler.
+        crashes: For each time that a poison item killed its worker, the other items that this worker held.
+        leftovers: Keys and leases that remained after the workers had stopped working.
+        errors: Unexpected exceptions and exits of workers, and stalls.
+        faults: How many of each kind were injected.
+        rounds: Completed rounds of faults.
+    """
+
+    writes: list[Write] = field(default_factory=list)
+    dead_letters: list[DeadLetter] = field(default_factory=list)
+    put: list[str] = field(default_factory=list)
+    rejected: list[str] = field(default_factory=list)
+    cron_runs: list[str] = field(default_factory=list)
+    crashes: list[list[str]] = field(default_factory=list)
+    leftovers: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    faults: Counter[str] = field(default_factory=Counter)
+    rounds: int = 0
+
+    def violations(self) -> list[str]:
+        """Return every violation, each as ``check: details``."""
+        return [
+            *self._exclusion(),
+            *self._items(),
+            *self._dead_letters(),
+            *(f"cron: {time} ran {count} times" for time, count in Counter(self.cron_runs).items() if count > 1),
+            *(
+                f"leftover: lost lock {write.token} lives on another lock's lease at revision {write.revision}"
+                for write in self.writes
+                if write.activity == REVIVED
+            ),
+            *(f"leftover: {what}" for what in self.leftovers),
+            *(f"error: {what}" for what in self.errors),
+            *self._too_little(),
+        ]
+
+    def _exclusion(self) -> Iterator[str]:
+        """Critical sections must not interleave, and each has a larger fencing token than the one before."""
+        last: dict[str, Write] = {}
+        seen: set[str] = set()
+        for write in sorted(self.writes, key=lambda write: write.revision):
+            if write.activity not in EXCLUSIVE:
+                continue
+            before = last.get(write.activity)
+            if before is not None and before.subject != write.subject:
+                if write.subject in seen:
+                    yield f"{'one leader' if write.activity == 'leader' else 'exclusion'}: {before} is inside {write}"
+                elif write.token <= before.token:
+                    yield f"fencing: {write} follows {before}"
+            last[write.activity] = write
+            seen.add(write.subject)
+
+    def _items(self) -> Iterator[str]:
+        """An item ends exactly once: acknowledged or dead-lettered. If its put did not return, at most once."""
+        ends: defaultdict[str, list[object]] = defaultdict(list)
+        for write in self.writes:
+            if write.activity in MAX_TRIES:
+                ends[write.subject] += [write] * write.times
+        for letter in self.dead_letters:
+            ends[letter.item].append(letter)
+        yield from (f"exactly once: {item} ended as {found}" for item, found in ends.items() if len(found) > 1)
+        yield from (f"lost item: {item}" for item in self.put if item not in ends)
+        yield from (f"rejected item: {item} ended as {ends[item]}" for item in self.rejected if item in ends)
+
+    def _dead_letters(self) -> Iterator[str]:
+        """A healthy item may use up its attempts through kills and lost sessions, but at most one through poison."""
+        crashes = Counter(item for neighbours in self.crashes for item in neighbours)
+        for letter in self._healthy_dead_letters():
+            if letter.tries < MAX_TRIES[letter.queue] or letter.queue == ORDERS or crashes[letter.item] > 1:
+                yield f"healthy dead letter: {letter} was beside a poison item in {crashes[letter.item]} crashes"
+
+    def _healthy_dead_letters(self) -> list[DeadLetter]:
+        return [letter for letter in self.dead_letters if not letter.item.startswith(POISON)]
+
+    def _too_little(self) -> Iterator[str]:
+        done = Counter(name for write in self.writes for name in (write.activity, f"{write.activity}/{write.style}"))
+        done.update({"put": len(self.put), "cron run": len(self.cron_runs), "poison crash": len(self.crashes)})
+        done.update(self.faults)
+        least = dict.fromkeys((*WORK, "put", "cron run", *FAULTS), self.rounds)
+        least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)  # a batch of files takes several rounds
+        for name, count in least.items():
+            if done[name] < max(1, count):
+                yield f"too little work: {name} {done[name]} times in {self.rounds} rounds"
+
+    def __str__(self) -> str:
+        subjects = Counter(activity for activity, _ in {(write.activity, write.subject) for write in self.writes})
+        return "\n".join(
+            [
+                f"faults in {self.rounds} rounds: {_listed(self.faults)}, poison crash {len(self.crashes)}",
+                f"critical sections and acknowledged items: {_listed(subjects)}",
+                f"dead letters: {len(self.dead_letters)}, of which {len(self._healthy_dead_letters())} are no poison",
+            ]
+        )
+
+
+def _listed(counts: Counter[str]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in sorted(counts.items()))

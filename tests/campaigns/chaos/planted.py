@@ -1,0 +1,42 @@
+"""Bugs of release 0.3.0 that the campaign has to catch. Each patch reverts one fix, in the workers only."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NamedTuple
+from unittest import mock
+
+from recipes.jobs.queue.producer import Enqueue
+from recipes.jobs.queue.store import Tries
+from recipes.locks import owner
+
+_decode = Tries.decode
+
+
+class PlantedBug(NamedTuple):
+    """A patch, and how the violation that it has to cause begins."""
+
+    patch: Any
+    check: str
+
+
+def _handler_as_caller() -> object:
+    return owner.this_thread.stand_in or owner.current_caller()
+
+
+BUGS = {
+    # All tasks of an event loop within a blocking handler count as that handler.
+    "tasks-as-one-holder": PlantedBug(
+        mock.patch("recipes.locks.acquirable.current_caller", _handler_as_caller), "exclusion"
+    ),
+    # A lock's lease is reused although another lock has a key on it.
+    "shared-lease-reused": PlantedBug(mock.patch("recipes.locks.contender.unnamed_leases", set()), "leftover"),
+    # After a lost response, a put is repeated whenever the item's key is absent.
+    "put-repeated": PlantedBug(
+        mock.patch.object(Enqueue, "_verify", mock.AsyncMock(return_value=None)), "exactly once"
+    ),
+    # The items of a worker that died are retried like any others, so together.
+    "crash-buries-neighbours": PlantedBug(
+        mock.patch.object(Tries, "decode", lambda item: replace(_decode(item), running=False)), "healthy dead letter"
+    ),
+}

@@ -1,0 +1,106 @@
+"""The checkers of the chaos campaign, on good and bad histories."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from tests.campaigns.chaos.history import EXCLUSIVE, FAULTS, FILES, ORDERS, REVIVED, STYLES, DeadLetter, History, Write
+
+
+@pytest.fixture
+def history() -> History:
+    """A clean history of one round, with tokens and revisions below 100."""
+    kinds = [(activity, style) for activity in (*EXCLUSIVE, ORDERS, FILES) for style in STYLES]
+    return History(
+        writes=[Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)],
+        dead_letters=[DeadLetter(FILES, "poison-0", 3)],
+        put=["orders-async", "poison-0"],
+        rejected=["order-never-sent"],
+        cron_runs=["03:00", "03:01"],
+        crashes=[["a-0"], [], []],
+        faults=Counter(FAULTS),
+        rounds=1,
+    )
+
+
+def failed_checks(history: History) -> set[str]:
+    return {violation.partition(":")[0] for violation in history.violations()}
+
+
+def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]) -> None:
+    """Add writes in this order of revisions, but not in this order in the list."""
+    for revision, (subject, token) in enumerate(subjects_and_tokens, 200):
+        history.writes.insert(0, Write(activity, "async", subject, token, revision))
+
+
+def test_a_clean_history_passes(history: History) -> None:
+    assert history.violations() == []
+
+
+@pytest.mark.parametrize(
+    ("activity", "writes", "failed"),
+    [
+        ("lock", [("a", 101), ("a", 101), ("b", 102), ("b", 102)], set()),
+        ("lock", [("paused", 101), ("b", 102), ("b", 102)], set()),  # the guard rejected its second write
+        ("lock", [("a", 101), ("b", 102), ("a", 101)], {"exclusion"}),
+        ("shared", [("a", 101), ("b", 101), ("b", 101), ("a", 101)], {"exclusion", "fencing"}),
+        ("cron", [("a", 101), ("b", 102), ("a", 101)], {"exclusion"}),
+        ("leader", [("a", 101), ("b", 102), ("a", 101)], {"one leader"}),
+        ("lock", [("a", 102), ("b", 101)], {"fencing"}),
+        ("leader", [("a", 101), ("b", 101)], {"fencing"}),
+        (ORDERS, [("order-1", 102), ("order-2", 101)], set()),
+        (ORDERS, [("order-1", 101), ("order-1", 102)], {"exactly once"}),
+        (ORDERS, [("order-never-sent", 101)], {"rejected item"}),
+        (FILES, [("poison-0", 101)], {"exactly once"}),  # it is a dead letter too
+        (REVIVED, [("-", 101)], {"leftover"}),
+    ],
+)
+def test_writes(history: History, activity: str, writes: list[tuple[str, int]], failed: set[str]) -> None:
+    write(history, activity, *writes)
+    assert failed_checks(history) == failed
+
+
+def test_an_acknowledgement_applied_twice(history: History) -> None:
+    history.writes[-1] = replace(history.writes[-1], times=2)
+    assert failed_checks(history) == {"exactly once"}
+
+
+@pytest.mark.parametrize(
+    ("letter", "crashes", "failed"),
+    [
+        (DeadLetter(FILES, "b-0", 3), 0, set()),  # its workers were killed three times
+        (DeadLetter(FILES, "b-0", 3), 1, set()),
+        (DeadLetter(FILES, "b-0", 3), 2, {"healthy dead letter"}),
+        (DeadLetter(FILES, "b-0", 2), 0, {"healthy dead letter"}),
+        (DeadLetter(ORDERS, "order-1", 1000), 0, {"healthy dead letter"}),
+    ],
+)
+def test_healthy_dead_letters(history: History, letter: DeadLetter, crashes: int, failed: set[str]) -> None:
+    history.dead_letters.append(letter)
+    history.crashes += [[letter.item]] * crashes
+    assert failed_checks(history) == failed
+
+
+@pytest.mark.parametrize(
+    ("evidence", "value", "check"),
+    [
+        ("put", "order-1", "lost item"),
+        ("cron_runs", "03:00", "cron"),
+        ("leftovers", "lease 7", "leftover"),
+        ("errors", "a worker exited", "error"),
+    ],
+)
+def test_other_evidence(history: History, evidence: str, value: str, check: str) -> None:
+    getattr(history, evidence).append(value)
+    assert failed_checks(history) == {check}
+
+
+def test_too_little_work_fails(history: History) -> None:
+    assert failed_checks(History()) == {"too little work"}
+    assert failed_checks(replace(history, rounds=5)) == {"too little work"}
+    assert failed_checks(replace(history, faults=Counter(FAULTS[1:]))) == {"too little work"}
+    async_only = [write for write in history.writes if write.style == "async"]
+    assert failed_checks(replace(history, writes=async_only)) == {"too little work"}

@@ -1,0 +1,45 @@
+"""A short campaign with fixed seeds, and the proof that it can fail."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.campaigns.sim.forming.mutants import BUGS, Bug
+from tests.campaigns.sim.forming.story import Story
+
+EVENTS = {
+    *("promise void", "wipe right after a step", "relist", "wrong URL", "message repeated", "cut", "snapshot"),
+    *("replace by namesake", "replace by spare", "came back after its removal", "name refused", "grow", "shrink"),
+    *("handover", "write acknowledged", "end: whole", "end: founding refused", "end: majority of disks lost"),
+    *("copy disk", "rolled back", "fenced"),
+}
+
+
+def trace(seed: int) -> list[object]:
+    lines: list[object] = []
+    Story(seed, lambda *line: lines.append(line)).run()
+    return lines
+
+
+def test_no_rule_is_broken_while_everything_happens() -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(300):
+        story = Story(seed)
+        try:
+            story.run()
+        except Exception as error:
+            error.add_note(f"repeat it: python -m tests.campaigns.sim.forming --seed {seed}")
+            raise
+        counts += story.counts
+    assert not EVENTS - counts.keys()
+
+
+def test_the_seed_decides_everything() -> None:
+    assert trace(7) == trace(7) != trace(9)
+
+
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+def test_a_deliberate_bug_is_found(bug: Bug) -> None:
+    assert bug.hunt([bug.seed, *range(5000)]) is not None

@@ -1,0 +1,122 @@
+"""Whole clusters through storms: fixed seeds, and proof that known bugs are found.
+
+``SIM_SEEDS=first:count`` runs other seeds; ``make sim SEEDS=n`` runs many, on all cores. A failure prints its command.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from kvserver.node.core.persistence import LogWrite
+from tests.campaigns.faults.search import find_order
+from tests.campaigns.sim.campaign import FAULTS, Run, run_seed
+from tests.campaigns.sim.cluster import Cluster
+from tests.campaigns.sim.host import Process, SimDriver
+from tests.campaigns.sim.mutants import LAGGING, MUTANTS, Mutant
+from tests.campaigns.sim.options import Options
+from tests.support.simfs import Fault
+
+FIRST, COUNT = (int(part) for part in os.environ.get("SIM_SEEDS", "48:24").split(":"))
+GROUPS = 4
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    """Members in a storm have much to say."""
+    logging.disable(logging.CRITICAL)
+    yield
+    logging.disable(logging.NOTSET)
+
+
+@pytest.fixture(scope="module")
+def runs() -> list[Run]:
+    """The runs so far."""
+    return []
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("group", range(GROUPS))
+def test_a_cluster_keeps_its_promises_in_a_storm_and_recovers_after_it(group: int, runs: list[Run]) -> None:
+    for seed in range(FIRST + group, FIRST + COUNT, GROUPS):
+        run = run_seed(seed)
+        runs.append(run)
+        if run.violation is not None:
+            raise run.violation
+
+
+def test_the_storms_were_storms(runs: list[Run]) -> None:
+    """A storm in which nothing happens proves nothing."""
+    if len(runs) < 20:
+        pytest.skip("too few runs to tell")
+    counts = sum((Counter(run.counts) for run in runs), Counter[str]())
+    assert all(counts[fault] for fault in FAULTS), counts
+    for kind, per_run in (("answer", 100), ("events", 50), ("leader", 1.5), ("lease", 5), ("renewed", 10)):
+        assert counts[kind] >= per_run * len(runs), (kind, counts)
+
+
+@pytest.mark.timeout(600)
+def test_a_search_without_the_log_agrees_with_the_judge() -> None:
+    options = Options(seconds=5, clients=4, watchers=0, holders=0, transfers=20, think_seconds=0.4)
+    for seed in range(3):
+        cluster = Cluster(seed, options)
+        cluster.run()
+        calls = [call for call in cluster.history.calls if call.began < 6]
+        assert len(calls) > 40
+        assert len(find_order(calls)) > 40
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_member_with_a_known_bug_is_found(mutant: Mutant) -> None:
+    seed, _ = mutant.hunt()
+    assert seed >= 0, f"not found in {mutant.seeds} seeds"
+
+
+class _FailsAtInstalls(SimDriver):
+    """Its disk fails, until it is started again, when the log is to say that the state of another member counts."""
+
+    def _write(self, write: LogWrite) -> None:
+        process = self._loop
+        assert isinstance(process, Process)
+        host = process.host
+        if write.installed_index and host.world.now < LAGGING.seconds / 2:
+            outcome = host.world.rng.choice(("lost", "cached", "durable"))
+            host.fs.inject(Fault(2, errno.EIO, sticky=True, outcome=outcome))  # the sync of that write
+            host.world.note("install fails", outcome)
+        super()._write(write)
+
+
+@pytest.mark.timeout(600)
+def test_a_member_whose_disk_fails_while_it_installs_a_state_goes_on_from_what_got_there() -> None:
+    trace: list[str] = []
+    missing = {"lost", "cached", "durable"}
+    for seed in range(20):
+        Cluster(seed, LAGGING, log=trace.append, make_driver=_FailsAtInstalls).run()
+        missing -= {outcome for outcome in missing if any(f"install fails ('{outcome}'" in line for line in trace)}
+        if not missing:
+            return
+    pytest.fail(f"no disk failed so: {missing}")
+
+
+@pytest.mark.timeout(600)
+def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
+    program = (
+        "import logging; logging.disable(logging.CRITICAL)\n"
+        "from tests.campaigns.sim.campaign import run_seed\n"
+        "run = run_seed(5); print(run.trace, run.counts)\n"
+    )
+    root = Path(__file__).parents[3]
+    outputs = set()
+    for hash_seed in ("1", "2"):
+        environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
+        outputs.add(subprocess.check_output([sys.executable, "-c", program], env=environment, cwd=root))
+    assert len(outputs) == 1, outputs

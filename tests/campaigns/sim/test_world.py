@@ -1,0 +1,22 @@
+"""Virtual time keeps things in order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tests.campaigns.sim.world import World
+
+
+def test_what_is_due_at_one_time_happens_in_the_order_it_was_asked_for() -> None:
+    world = World(0)
+    due = 0.4044868023703469
+    happened: list[int] = []
+
+    def ask(number: int) -> Callable[[], object]:
+        return lambda: world.at(due, lambda: happened.append(number))
+
+    # From the second of these times, now + (due - now) is later than due; from the others it is not.
+    for number, now in enumerate((0.11915990224210005, 0.1463711942031832, 0.27685875387600417)):
+        world.at(now, ask(number))
+    world.run_until(1)
+    assert happened == [0, 1, 2]

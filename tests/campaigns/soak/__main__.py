@@ -1,0 +1,47 @@
+"""``python -m tests.campaigns.soak``: a web service and a worker fleet on a cluster of three, while much goes wrong.
+
+Leaders are killed, the cluster restarts twice, processes stand still beyond their ttl, and fork. Nothing may be lost,
+or done twice by the same holder, nobody may stop, and memory has to stay level. Otherwise the soak says what was broken
+and exits with 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+
+from tests.campaigns.faults.checker import HistoryError
+from tests.campaigns.soak.campaign import Campaign
+from tests.campaigns.soak.fleet import SABOTAGES
+from tests.support.clusters import GENUINE, OURS
+
+
+def main() -> int:
+    """Run."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--seconds", type=float, default=45 * 60, help="how long faults go on (default: 45 minutes)")
+    parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000, help="printed, for another run like it")
+    parser.add_argument("--server", choices=["kvserver", "etcd"], default="kvserver")
+    parser.add_argument("--sabotage", choices=SABOTAGES, default="", help="one worker does this; the soak has to fail")
+    options = parser.parse_args()
+    print(f"seed {options.seed}", flush=True)
+    program = OURS if options.server == "kvserver" else GENUINE
+    began = time.monotonic()
+    with Campaign(
+        options.seed, sabotage=options.sabotage, program=program, say=lambda line: print(line, flush=True)
+    ) as campaign:
+        try:
+            asyncio.run(campaign.run(options.seconds))
+        except HistoryError as error:
+            print(error)
+            return 1
+    print(f"{(time.monotonic() - began) / 60:.1f} minutes: {campaign.record}")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,375 @@
+"""A cluster, a worker fleet and a web service under faults, for as long as one likes.
+
+Each fault is over when everything goes on: tasks of every kind are done, each partition has an owner, every web worker
+answers with the newest configuration. What does not go on within :data:`~tests.campaigns.soak.traffic.PATIENCE_SECONDS`
+has stopped, which ends the soak. All else is judged at the end (:mod:`tests.campaigns.soak.record`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Self
+
+from recipes import Client, Registry
+from tests.campaigns.faults.checker import HistoryError
+from tests.campaigns.soak import stacks
+from tests.campaigns.soak.fleet import NAMESPACE, PARTITIONS, TTL
+from tests.campaigns.soak.record import Record
+from tests.campaigns.soak.traffic import PATIENCE_SECONDS, StoppedError, Traffic
+from tests.campaigns.soak.web import WORKERS
+from tests.integration.trial import hash_of, leads
+from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+
+FLEET = ("ada", "bob", "cy")
+KINDS = ("order", "picture", "message", "tick")
+PAGE_MIB = os.sysconf("SC_PAGE_SIZE") / (1 << 20)
+MEMORY_SECONDS = 2.0
+STOP_SECONDS = 60.0
+COMPARISONS = 20
+"""Attempts to find all members compacted to the same revision, which is when their hashes can be compared."""
+
+ANSWER_SECONDS = 2.0
+"""For a process to write its stacks, if it can."""
+
+RETENTION = ("--auto-compaction-mode=periodic", "--auto-compaction-retention=10s")
+"""The servers forget old revisions, else their memory had to grow. No leader lives for long, so it is soon."""
+
+
+def memory_mib(pid: int) -> float:
+    """Return the resident memory of a process, 0 when it has ended."""
+    try:
+        return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_MIB
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+
+
+def _metrics(member: MemberProcess) -> bytes:
+    """Return a member's metrics page, or why there is none."""
+    try:
+        with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=5) as answer:
+            page: bytes = answer.read()
+            return page
+    except OSError as error:
+        return str(error).encode()
+
+
+class Program:
+    """A process of the soak, with its log in a directory."""
+
+    def __init__(self, name: str, directory: Path, *arguments: str) -> None:
+        self.name = name
+        self.log = directory / f"{name}.log"
+        with self.log.open("wb") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self.pid = self._process.pid
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit code, None while it runs."""
+        return self._process.poll()
+
+    def send(self, what: signal.Signals) -> None:
+        """Send a signal."""
+        self._process.send_signal(what)
+
+    def stop(self) -> int:
+        """End it as a deployment does; return the exit code, which is not 0 if it had to be killed."""
+        self.send(signal.SIGCONT)
+        self.send(signal.SIGTERM)
+        try:
+            return self._process.wait(STOP_SECONDS)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            return self._process.wait()
+
+    def kill(self) -> None:
+        """End it at once, with the processes that it has made."""
+        with suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._process.wait()
+
+
+class Campaign:
+    """One soak.
+
+    Args:
+        seed: Of the order of faults.
+        sabotage: What one of the fleet does wrong on purpose, see :data:`tests.campaigns.soak.fleet.SABOTAGES`.
+        program: The servers.
+        say: Gets a line for each fault.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        *,
+        sabotage: str = "",
+        program: Sequence[str] = OURS,
+        say: Callable[[str], None] = print,
+    ) -> None:
+        self.record = Record()
+        self._rng = Random(seed)
+        self._sabotage = sabotage
+        self._say = say
+        self._cluster = ClusterProcesses(program, args=RETENTION)
+        self._stack = ExitStack()
+        self._fleet: dict[str, Program] = {}
+        self._web: Program
+        self._traffic: Traffic
+        self._kv: Client
+
+    def __enter__(self) -> Self:
+        try:
+            self._directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
+            self._stack.enter_context(self._cluster)
+            self._web = self._start("web", "tests.campaigns.soak.web", self._cluster.endpoints)
+            for name in FLEET:
+                sabotage = self._sabotage if name == FLEET[0] else ""
+                self._fleet[name] = self._start(
+                    name, "tests.campaigns.soak.fleet", self._cluster.endpoints, name, sabotage
+                )
+        except BaseException:
+            self._stack.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def _start(self, name: str, *arguments: str) -> Program:
+        program = Program(name, self._directory, *arguments)
+        self._stack.callback(program.kill)
+        return program
+
+    # running
+
+    async def run(self, seconds: float) -> None:
+        """Let everybody work under faults for so long, and judge.
+
+        Raises:
+            HistoryError: a promise was broken; says which ones.
+        """
+        async with (
+            Client(self._cluster.endpoints, namespace=NAMESPACE) as self._kv,
+            Registry(self._kv).discover("shop") as shop,
+        ):
+            self._traffic = Traffic(self._kv, self.record, shop)
+            background = [asyncio.create_task(self._traffic.collect()), asyncio.create_task(self._measure())]
+            giving = asyncio.create_task(self._traffic.give())
+            try:
+                await self._watched([*background, giving], self._storm(seconds))
+                giving.cancel()
+                await asyncio.wait({giving})
+                await self._watched(background, self._settle())
+                await self._end()
+            except StoppedError as error:
+                self.record.broken.append(str(error))
+                await self._ask_what_they_wait_for()
+            finally:
+                for task in (*background, giving):
+                    task.cancel()
+                await asyncio.wait({*background, giving})
+        if found := self.record.check():
+            text = [f"{len(found)} broken promises", *found[:20], str(self.record), *self._logs()]
+            raise HistoryError("\n".join(text))
+
+    async def _watched(self, others: Sequence[asyncio.Task[None]], work: Awaitable[None]) -> None:
+        """Do something while others go on; what ends them ends this."""
+        main = asyncio.ensure_future(work)
+        await asyncio.wait({main, *others}, return_when=asyncio.FIRST_COMPLETED)
+        for task in others:
+            if task.done():
+                main.cancel()
+                task.result()
+        await main
+
+    async def _settle(self) -> None:
+        await self._traffic.until(lambda: not self.record.missing(), "the last tasks")
+
+    async def _end(self) -> None:
+        """Stop all programs as a deployment does."""
+        programs = (*self._fleet.values(), self._web)
+        codes = await asyncio.gather(*(asyncio.to_thread(program.stop) for program in programs))
+        self.record.exits = dict(zip((program.name for program in programs), codes, strict=True))
+
+    async def _ask_what_they_wait_for(self) -> None:
+        """Have the fleet, the servers' metrics and this process say in the logs where they stand."""
+        stacks.write(asyncio.get_running_loop())
+        for program in self._fleet.values():
+            program.send(signal.SIGUSR2)
+        for member in self._members:
+            (self._directory / f"{member.name}.metrics").write_bytes(await asyncio.to_thread(_metrics, member))
+        await asyncio.sleep(ANSWER_SECONDS)
+
+    def _logs(self) -> Iterator[str]:
+        """Keep the logs of a soak that failed, and yield the end of each."""
+        kept = Path(tempfile.mkdtemp(prefix="soak-failed-"))
+        shutil.copytree(self._directory, kept, dirs_exist_ok=True)
+        for member in self._members:
+            shutil.copy(member.log_path, kept / f"{member.name}.log")
+            member.kill()
+            shutil.copytree(member.data_dir, kept / f"{member.name}.data")
+        yield f"all logs and the members' data are in {kept}"
+        for program in (*self._fleet.values(), self._web):
+            yield f"--- {program.name}\n{program.log.read_text(errors='replace')[-3000:]}"
+
+    async def _measure(self) -> None:
+        """Take note of everybody's memory."""
+        while True:
+            pids = {program.name: program.pid for program in self._fleet.values()}
+            workers = [worker.metadata["pid"] for worker in self._traffic.shop.available]
+            pids |= {f"web-{pid}": int(pid) for pid in workers}
+            pids |= {one.name: one.pid for one in self._members if one.is_running}
+            for name, pid in pids.items():
+                if memory := memory_mib(pid):
+                    self.record.memory_mib[name].append(memory)
+            await asyncio.sleep(MEMORY_SECONDS)
+
+    # faults
+
+    @property
+    def _members(self) -> list[MemberProcess]:
+        return list(self._cluster.members.values())
+
+    async def _storm(self, seconds: float) -> None:
+        """One fault after the other, each kind at least once; the cluster restarts after a third and two thirds."""
+        await self._all_go_on("the start")
+        began = time.monotonic()
+        restarts = [seconds / 3, seconds * 2 / 3]
+        bag = self._faults()
+        while restarts or bag or time.monotonic() - began < seconds:
+            if restarts and time.monotonic() - began >= restarts[0]:
+                restarts.pop(0)
+                fault = self._restart_cluster
+            else:
+                bag = bag or self._faults()
+                fault = bag.pop()
+            at = time.monotonic()
+            what = await fault()
+            over = time.monotonic()
+            await self._all_go_on(what)
+            await self._compare_members(what)
+            self.record.faults.append(what)
+            self._say(f"{at - began:6.0f} s  {what}; all went on {time.monotonic() - over:.1f} s later")
+
+    def _faults(self) -> list[Callable[[], Coroutine[Any, Any, str]]]:
+        """Return one fault of each kind, in any order."""
+        kinds = (self._kill_leader, self._leave_alone, self._pause_web_worker, self._fork)
+        return self._rng.sample(kinds, len(kinds))
+
+    async def _all_go_on(self, what: str) -> None:
+        """Wait until tasks of all kinds are done, and every web worker answers."""
+        before = (await self._revision()), time.monotonic()
+
+        def holds() -> bool:
+            dead = [program.name for program in (*self._fleet.values(), self._web) if program.returncode is not None]
+            if dead:
+                raise StoppedError(f"{', '.join(dead)} ended by themselves after {what}")
+            newest = {kind: max(self._traffic.latest[name, kind] for name in FLEET) for kind in KINDS}
+            answered = [pid for pid, at in self._traffic.answered.items() if at > before[1]]
+            return min(newest.values()) > before[0] and len(answered) == WORKERS
+
+        await self._traffic.until(holds, f"that all go on after {what}")
+
+    async def _compare_members(self, what: str) -> None:
+        """Make sure that all members have the same keys and the same history, as far as none has compacted it."""
+        for _ in range(COMPARISONS):
+            revision = await self._revision()
+            for member in self._members:
+                async with Client(member.endpoint) as client:
+                    await client.range("none", timeout=PATIENCE_SECONDS)  # linearizable: it has that revision now
+            hashes = {member.name: await asyncio.to_thread(hash_of, member, revision) for member in self._members}
+            if len({compacted for _, compacted in hashes.values()}) == 1:
+                if len(set(hashes.values())) > 1:
+                    raise StoppedError(f"the members differ at revision {revision} after {what}: {hashes}")
+                return
+        raise StoppedError(f"the members did not compact alike after {what}")
+
+    async def _revision(self) -> int:
+        return (await self._kv.range("none", timeout=PATIENCE_SECONDS)).revision
+
+    @contextmanager
+    def _outage(self) -> Iterator[None]:
+        began = time.time()
+        yield
+        self.record.outages.append((began, time.time()))
+
+    async def _kill_leader(self) -> str:
+        with self._outage():
+            leader = await asyncio.to_thread(self._leader)
+            leader.kill()
+            await self._all_go_on("the leader's end")
+        await asyncio.to_thread(leader.start)
+        return f"{leader.name}, which led, was killed"
+
+    def _leader(self) -> MemberProcess:
+        while True:
+            for member in self._members:
+                if leads(member):
+                    return member
+            time.sleep(0.1)
+
+    async def _restart_cluster(self) -> str:
+        with self._outage():
+            for member in self._members:
+                member.kill()
+            away = TTL * self._rng.uniform(0.5, 3)
+            await asyncio.sleep(away)  # the length of the outage
+            await asyncio.to_thread(self._cluster.start)
+            await self._all_go_on("a restart of the cluster")
+        return f"the cluster was away for {away:.0f} s"
+
+    async def _leave_alone(self) -> str:
+        """Pause all of the fleet but one, until that one does everything: so beyond the ttl of the others."""
+        name = self._rng.choice(FLEET)
+        others = [program for program in self._fleet.values() if program.name != name]
+        revision = await self._revision()
+        for program in others:
+            program.send(signal.SIGSTOP)
+
+        def does_all() -> bool:
+            latest = min(self._traffic.latest[name, kind] for kind in KINDS)
+            return latest > revision and list(self._traffic.owners.values()) == [name] * PARTITIONS
+
+        await self._traffic.until(does_all, f"that {name} does everything while the others stand still")
+        for program in others:
+            program.send(signal.SIGCONT)
+        return f"{name} was left alone"
+
+    async def _pause_web_worker(self) -> str:
+        """Stop a worker of the web service until nobody finds it any more."""
+        shop = self._traffic.shop
+        worker = self._rng.choice(shop.available)
+        pid = int(worker.metadata["pid"])
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            await self._traffic.until(lambda: worker not in shop.available, "that a silent web worker is not found")
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        return "a web worker stood still"
+
+    async def _fork(self) -> str:
+        name = self._rng.choice(FLEET)
+        revision = await self._revision()
+        self._fleet[name].send(signal.SIGUSR1)
+        child = f"child-of-{name}"
+        await self._traffic.until(lambda: self._traffic.latest[child, "tick"] > revision, f"the work of a {child}")
+        return f"a {child} worked"

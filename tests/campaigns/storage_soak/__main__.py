@@ -1,0 +1,45 @@
+"""``python -m tests.campaigns.storage_soak``: a cluster with a small budget and no operator; exits with 1 after a
+violation.
+
+Locks, registrations, a queue and a topic write many times the budget while members restart and a producer runs away.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import shutil
+import sys
+import tempfile
+import time
+from contextlib import redirect_stdout
+from pathlib import Path
+
+from tests.campaigns.storage_soak.campaign import Soak
+from tests.campaigns.storage_soak.record import MIB
+
+
+def main() -> int:
+    """Run."""
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.storage_soak", description=__doc__)
+    parser.add_argument("--budget-mib", type=int, default=16, help="the members' quota (default: 16)")
+    parser.add_argument("--times", type=int, default=50, help="how many budgets are written (default: 50)")
+    parser.add_argument("--seed", type=int, default=1, help="of the values (default: 1)")
+    options = parser.parse_args()
+    directory = Path(tempfile.mkdtemp(prefix="storage-soak-"))
+    print(f"data and logs in {directory} stay after a failure", flush=True)
+    began = time.monotonic()
+    with redirect_stdout(io.StringIO()) as logs:  # members print the end of their logs when they are closed
+        record = Soak(directory, options.budget_mib * MIB, options.times, options.seed).run()
+    violations = record.violations()
+    print(record, *dict.fromkeys(violations), sep="\n")
+    print(f"{'FAILED' if violations else 'clean'}: {len(violations)} violations in {time.monotonic() - began:.0f} s")
+    if violations:
+        (directory / "log-ends.txt").write_text(logs.getvalue())
+        return 1
+    shutil.rmtree(directory)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

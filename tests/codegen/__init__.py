@@ -1,0 +1,1 @@
+"""Writes the blocking proxies; see ``python -m tests.codegen``."""

@@ -1,0 +1,141 @@
+"""Writes the blocking proxies: ``python -m tests.codegen``, after a public signature of the recipes changed.
+
+Read from the sources, not from the running objects, since annotations and docstrings are what the proxies are for. For
+each public class that has something asynchronous about it, a class of the same name with the same parameters appears in
+the same path below ``recipes/sync``; everything else is the recipes' own. How types translate:
+
+=============================  =======================================  ==========================================
+asynchronous                   blocking                                 through
+=============================  =======================================  ==========================================
+``async def f() -> T``         ``def f() -> T``                         ``run``
+``def f() -> T``, properties   the same                                 ``call``
+``async with``, ``async for``  ``with``, ``for``                        ``enter``, ``leave``, ``Within``, ``Stream``
+``asyncio.Event``              :class:`~recipes.sync.bridge.Event`      ``wrap``
+a value, a txn's operations    the same, serialized by the caller       ``to_value``, ``serializing``
+a function that is told        the same                                 ``telling``
+a function that is awaited     a plain function                         ``working``
+a function that answers        the same                                 ``answering``
+=============================  =======================================  ==========================================
+
+A test proves that what is checked in is what this program writes.
+"""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import recipes
+from recipes._base.moved_modules import MOVED
+from tests.codegen.proxies import GENERATED, ModuleWriter
+from tests.codegen.sources import ROOT, Name, definition, needs_proxy, offered, twin_module
+
+TARGET = ROOT / "recipes" / "sync"
+
+
+def write_all() -> dict[str, str]:
+    """Return every file, by its name, before formatting."""
+    modules: dict[str, ModuleWriter] = {}
+    texts: dict[str, str] = {}
+    waiting = [name for name in sorted(offered()) if needs_proxy(name)]
+    known = set(waiting)
+    while True:
+        for name in waiting:
+            modules.setdefault(name[0], ModuleWriter(name[0])).wanted.append(name)
+        texts = {path_of(module.name) + ".py": module.write() for module in modules.values()}
+        waiting = sorted({proxy for module in modules.values() for proxy in module.proxies} - known)
+        if not waiting:
+            break
+        known |= set(waiting)
+    packages = {module.rsplit(".", depth)[0] for module in modules for depth in range(1, module.count("."))}
+    texts.update({path_of(package) + "/__init__.py": write_package(package) for package in packages})
+    texts["proxy_table.py"] = write_table(known)
+    texts["__init__.py"] = write_init(known)
+    return texts
+
+
+def path_of(module: str) -> str:
+    """Return the path of a module's twin below ``recipes/sync``, without a suffix."""
+    return module.removeprefix("recipes.").replace(".", "/")
+
+
+def write_package(package: str) -> str:
+    """Return the ``__init__.py`` of a package's twin."""
+    lines = [f'"""Blocking proxies of :mod:`{package}`. {GENERATED}"""']
+    if twin_module(package) in MOVED:
+        lines += ["", "from recipes._base.moved_modules import forward_moved", "__getattr__ = forward_moved(__name__)"]
+    return "\n".join(lines)
+
+
+def write_table(proxies: set[Name]) -> str:
+    """Return the table in which the bridge looks up the proxy of a result."""
+    table = sorted(f"{module}.{name}" for module, name in proxies)
+    return f'"""The asynchronous classes that have a blocking proxy. {GENERATED}"""\n\nPROXIED = frozenset({table})'
+
+
+def write_init(proxies: set[Name]) -> str:
+    """Return the package's surface: the names of ``recipes``."""
+    package = ast.parse((TARGET / "__init__.py").read_text())
+    blocking, shared = [], []
+    for name in recipes.__all__:
+        where = definition(recipes._MODULES[name], name)
+        if where in proxies:
+            blocking.append((name, twin_module(where[0])))
+        else:
+            shared.append(name)
+    blocking.append(("Event", "recipes.sync.bridge"))
+    return "\n".join(
+        [
+            f'"""{ast.get_docstring(package)}\n"""',  # written by hand
+            "from __future__ import annotations",
+            "from importlib import import_module",
+            "from typing import TYPE_CHECKING",
+            "if TYPE_CHECKING:",
+            f"    from recipes import {', '.join(shared)}",
+            *(f"    from {module} import {name}" for name, module in blocking),
+            f"__all__ = {sorted([*shared, *(name for name, _ in blocking)])}",
+            f"_MODULES = {dict(sorted(blocking))}",
+            '"""Where each blocking proxy is; every other name is the one of ``recipes``."""',
+            "def __getattr__(name: str) -> object:",
+            "    if name not in __all__:",
+            '        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")',
+            '    value: object = getattr(import_module(_MODULES.get(name, "recipes")), name)',
+            "    globals()[name] = value",
+            "    return value",
+            "def __dir__() -> list[str]:",
+            "    return sorted({*globals(), *__all__})",
+        ]
+    )
+
+
+def formatted(texts: dict[str, str], directory: Path) -> dict[str, str]:
+    """Write files into a directory, have ruff put them in order, and return their texts."""
+    for name, text in texts.items():
+        directory.joinpath(name).parent.mkdir(parents=True, exist_ok=True)
+        directory.joinpath(name).write_text(text + "\n")
+    paths = [str(directory / name) for name in texts]
+    ruff = [sys.executable, "-m", "ruff"]
+    ours = 'lint.isort.known-first-party = ["kvserver", "recipes"]'  # also what is not in its place yet
+    settings = ["--config", str(ROOT / "pyproject.toml"), "--config", ours, "--quiet"]
+    subprocess.run([*ruff, "check", "--fix", "--select", "I,F401,UP,RUF022", *settings, *paths], check=True)
+    subprocess.run([*ruff, "format", *settings, *paths], check=True)
+    return {name: directory.joinpath(name).read_text() for name in texts}
+
+
+def written() -> set[str]:
+    """Return the files in the package that this program wrote, now or earlier."""
+    paths = [path for path in TARGET.rglob("*.py") if GENERATED in path.read_text().partition("\n")[0]]
+    return {path.relative_to(TARGET).as_posix() for path in paths}
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        texts = formatted(write_all(), Path(directory))
+    for name in written() - texts.keys():
+        TARGET.joinpath(name).unlink()
+    for name, text in texts.items():
+        TARGET.joinpath(name).parent.mkdir(parents=True, exist_ok=True)
+        TARGET.joinpath(name).write_text(text)

@@ -1,0 +1,252 @@
+"""The sources of the recipes, read: who offers what, and which classes have something asynchronous about them."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+
+import recipes
+
+ROOT = Path(recipes.__file__).parent.parent
+
+NO_PROXY = frozenset({"Rpc", "Strategy"})
+"""Left out: the raw protocol, which is asynchronous only, and what users write themselves."""
+
+HIDDEN = frozenset({"after_fork", "rpc", "add_callback", "is_held_by", "loss"})
+"""Methods and attributes between the recipes themselves."""
+
+DUNDERS = frozenset({"__len__", "__contains__", "__getitem__", "__iter__", "__bool__"})
+
+Name = tuple[str, str]
+"""A module and what it defines."""
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+class UnknownShapeError(Exception):
+    """A signature that this program has no translation for."""
+
+
+@dataclass
+class Source:
+    """One module of the recipes, read."""
+
+    name: str
+    imports: dict[str, Name] = field(default_factory=dict)
+    classes: dict[str, ast.ClassDef] = field(default_factory=dict)
+    functions: dict[str, Function] = field(default_factory=dict)
+    values: dict[str, ast.expr] = field(default_factory=dict)
+
+
+@cache
+def source(module: str) -> Source:
+    """Read a module."""
+    path = ROOT.joinpath(*module.split("."))
+    tree = ast.parse(
+        (path.with_suffix(".py") if path.with_suffix(".py").exists() else path / "__init__.py").read_text()
+    )
+    found = Source(module)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and node.module is not None:
+            for alias in node.names:
+                found.imports[alias.asname or alias.name] = (node.module, alias.name)
+    for statement in tree.body:
+        if isinstance(statement, ast.ClassDef):
+            found.classes[statement.name] = statement
+        elif isinstance(statement, Function):
+            found.functions[statement.name] = statement
+        elif isinstance(statement, ast.Assign) and isinstance(statement.targets[0], ast.Name):
+            found.values[statement.targets[0].id] = statement.value
+        elif isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name) and statement.value:
+            found.values[statement.target.id] = statement.value
+    return found
+
+
+def twin_module(module: str) -> str:
+    """Return the module of ``recipes.sync`` that mirrors a module of ``recipes``."""
+    return "recipes.sync" + module.removeprefix("recipes")
+
+
+def definition(module: str, name: str) -> Name:
+    """Return where a name that a module uses is defined."""
+    while module.startswith("recipes") and name in source(module).imports and name not in source(module).classes:
+        module, name = source(module).imports[name]
+    return module, name
+
+
+def class_of(name: Name) -> ast.ClassDef | None:
+    """Return the class that a name stands for, if it is one of the recipes'."""
+    return source(name[0]).classes.get(name[1]) if name[0].startswith("recipes") else None
+
+
+def bases(name: Name) -> Iterator[tuple[Name, dict[str, ast.expr]]]:
+    """Return a class and all it inherits from, with what stands for the type variables of each."""
+    yield name, {}
+    node = class_of(name)
+    for base in node.bases if node is not None else ():
+        inner = base.value if isinstance(base, ast.Subscript) else base
+        if not isinstance(inner, ast.Name):
+            continue
+        parent = definition(name[0], inner.id)
+        parent_node = class_of(parent)
+        if parent_node is None:
+            continue
+        given = {}
+        if isinstance(base, ast.Subscript):
+            given = dict(zip(type_variables(parent_node), [base.slice], strict=True))
+        for ancestor, known in bases(parent):
+            yield ancestor, {**known, **given}
+
+
+def type_variables(node: ast.ClassDef) -> list[str]:
+    """Return the type variables of a generic class."""
+    return [
+        base.slice.id
+        for base in node.bases
+        if isinstance(base, ast.Subscript) and ast.unparse(base.value) == "Generic" and isinstance(base.slice, ast.Name)
+    ]
+
+
+@dataclass(frozen=True)
+class Attribute:
+    """A public attribute that a constructor sets."""
+
+    name: str
+    annotation: ast.expr
+
+
+@dataclass(frozen=True)
+class Member:
+    """A public method, property or attribute of a class, inherited ones too.
+
+    Attributes:
+        node: The method or attribute.
+        owner: The class that defines it.
+        types: What stands for type variables of that class.
+        overloads: The signatures of a method that has several.
+    """
+
+    node: Function | Attribute
+    owner: Name
+    types: dict[str, ast.expr]
+    overloads: tuple[Function, ...] = ()
+
+    @property
+    def module(self) -> str:
+        """The module whose names its annotations use."""
+        return self.owner[0]
+
+
+def members(name: Name) -> dict[str, Member]:
+    """Return what a class has to offer."""
+    found: dict[str, Member] = {}
+    for ancestor, types in bases(name):
+        node = class_of(ancestor)
+        assert node is not None
+        overloads: dict[str, list[Function]] = {}
+        for statement in node.body:
+            if isinstance(statement, Function):
+                if any(ast.unparse(decorator) == "overload" for decorator in statement.decorator_list):
+                    overloads.setdefault(statement.name, []).append(statement)
+                    continue
+                signatures = tuple(overloads.get(statement.name, ()))
+                found.setdefault(statement.name, Member(statement, ancestor, types, signatures))
+                if statement.name == "__init__":
+                    for attribute in attributes(ancestor[0], statement):
+                        found.setdefault(attribute.name, Member(attribute, ancestor, types))
+    return {key: member for key, member in found.items() if is_public(key) and key not in HIDDEN}
+
+
+def is_public(name: str) -> bool:
+    """Return whether users call it."""
+    return not name.startswith("_") or name.startswith("__a") or name == "__init__" or name in DUNDERS
+
+
+def attributes(module: str, init: Function) -> Iterator[Attribute]:
+    """Return the public attributes that a constructor sets, with their types as far as they are plain to see."""
+    given = {argument.arg: argument.annotation for argument in [*init.args.args, *init.args.kwonlyargs]}
+    target: ast.expr
+    annotation: ast.expr | None
+    for node in ast.walk(init):
+        if isinstance(node, ast.AnnAssign):
+            target, annotation = node.target, node.annotation
+        elif isinstance(node, ast.Assign):
+            target, annotation = node.targets[0], type_of(module, node.value, given)
+        else:
+            continue
+        if not isinstance(target, ast.Attribute) or ast.unparse(target.value) != "self":
+            continue
+        if not is_public(target.attr) or target.attr in HIDDEN:
+            continue
+        if annotation is None:
+            raise UnknownShapeError(f"{ast.unparse(node)}: give the attribute an annotation")
+        yield Attribute(target.attr, annotation)
+
+
+def type_of(module: str, value: ast.expr, given: dict[str, ast.expr | None]) -> ast.expr | None:
+    """Return the type of a simple expression in a constructor, None when it is not plain to see."""
+    match value:
+        case ast.Name(name):
+            return given.get(name)
+        case ast.Constant(constant):
+            return ast.Name(type(constant).__name__)
+        case ast.JoinedStr():
+            return ast.Name("str")
+        case ast.BoolOp(values=[*_, last]) | ast.IfExp(orelse=last):
+            return type_of(module, last, given)
+        case ast.Call(ast.Name(name)):
+            where = definition(module, name)
+            function = source(where[0]).functions.get(where[1]) if where[0].startswith("recipes") else None
+            return ast.Name(name) if function is None else function.returns
+    return None
+
+
+@cache
+def is_event(name: Name) -> bool:
+    """Return whether a class is an ``asyncio.Event``."""
+    node = class_of(name)
+    return node is not None and any(ast.unparse(base) == "asyncio.Event" for base in node.bases)
+
+
+_deciding: set[Name] = set()
+
+
+@cache
+def needs_proxy(name: Name) -> bool:
+    """Return whether a class has something asynchronous about it, itself or in what it gives."""
+    node = class_of(name)
+    if node is None or name[1] in NO_PROXY or name[1].startswith("_") or is_event(name) or name[0] == "recipes.errors":
+        return False
+    if any(ast.unparse(base) in ("Protocol", "Enum", "StrEnum", "Exception") for base in node.bases):
+        return False
+    _deciding.add(name)
+    try:
+        for member in members(name).values():
+            if isinstance(member.node, ast.AsyncFunctionDef):
+                return True
+            given = member.node.annotation if isinstance(member.node, Attribute) else member.node.returns
+            for used in ast.walk(given) if given is not None else ():
+                if isinstance(used, ast.Name):
+                    other = definition(member.module, used.id)
+                    if is_event(other) or (other not in _deciding and needs_proxy(other)):
+                        return True
+                elif ast.unparse(used) == "asyncio.Event":
+                    return True
+        return False
+    finally:
+        _deciding.discard(name)
+
+
+@cache
+def offered() -> frozenset[Name]:
+    """Return everything that ``recipes`` exports."""
+    return frozenset(definition(recipes._MODULES[name], name) for name in recipes.__all__)
+
+
+def is_offered(name: Name) -> bool:
+    """Return whether users have a class: it is exported, or a type that they write as they like."""
+    node = class_of(name)
+    return name in offered() or (node is not None and any(ast.unparse(base) == "Protocol" for base in node.bases))

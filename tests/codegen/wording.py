@@ -1,0 +1,54 @@
+"""Docstrings in blocking terms."""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+
+from tests.codegen.sources import Function
+
+_BLOCKING: list[tuple[str, str]] = [
+    (r"\basync with\b", "with"),
+    (r"\basync for\b", "for"),
+    (r"\basync def\b", "def"),
+    (r"\bawait ", ""),
+    (r"\b([Aa])n ``async`` function", r"\1 function"),
+    (r"\basynchronous context manager\b", "context manager"),
+    (r"\basync context manager\b", "context manager"),
+    (r"\b([Aa])n async iterator\b", r"\1n iterator"),
+    (r"\bStopAsyncIteration\b", "StopIteration"),
+    (r"\btasks\b", "threads"),
+    (r"\btask\b", "thread"),
+    (r" on the loop\b", ""),
+    (r'``"cancel"`` cancels it and raises', '``"cancel"`` raises, at its end,'),
+    (r"On loss the body is cancelled and (.*) raised", r"On loss \1 is raised at the end of the body"),
+]
+
+
+def documentation(node: Function | ast.ClassDef, depth: int) -> str:
+    """Return a docstring in blocking terms."""
+    text = ast.get_docstring(node) or ""
+    for pattern, replacement in _BLOCKING:
+        text = re.sub(pattern, replacement, text)
+    if not text:
+        return ""
+    indent = "    " * depth
+    lines = [f"{indent}{line}" if line else "" for line in text.split("\n")]
+    quote = 'r"""' if "\\" in text else '"""'
+    closing = f'\n{indent}"""' if len(lines) > 1 else '"""'
+    return f"{indent}{quote}{lines[0].strip()}{''.join(chr(10) + line for line in lines[1:])}{closing}\n"
+
+
+def attribute_text(node: ast.ClassDef, name: str) -> str:
+    """Return what a class's docstring says about an attribute, as the docstring of a property."""
+    text = ast.get_docstring(node) or ""
+    found = re.search(rf"^    {name}: (.+(?:\n {{8,}}.+)*)", text, re.MULTILINE)
+    if found is None:
+        return ""
+    words = " ".join(line.strip() for line in found[1].split("\n"))
+    first, _, rest = words.partition(". ")
+    if not rest:
+        return f'        """{words}"""\n'
+    more = textwrap.fill(rest, 120, initial_indent=" " * 8, subsequent_indent=" " * 8)
+    return f'        """{first}.\n\n{more}\n        """\n'

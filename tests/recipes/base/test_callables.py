@@ -1,0 +1,231 @@
+"""Functions of the application that are of the wrong kind, end in odd ways, or do not end."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import pytest
+
+import recipes
+from recipes import STM, Cache, Client, Group, Partitioner, Registry, sync
+from recipes._base import callables
+from recipes._base.callables import Handler, tell
+from recipes._core.handler_runner import Stoppable
+from recipes.sync.callbacks import Lane
+from recipes.testing import EmbeddedNode
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 30
+
+
+@pytest.fixture
+def endpoint(node: EmbeddedNode) -> str:
+    """How a function is called does not depend on the server."""
+    return node.endpoint
+
+
+def generator(item: object) -> Iterator[None]:
+    yield
+
+
+async def async_generator(item: object) -> AsyncIterator[None]:
+    yield
+
+
+async def meets_cancellation(*args: object) -> None:
+    download = asyncio.get_running_loop().create_future()
+    download.cancel()
+    await download
+
+
+async def exits(item: object) -> None:
+    sys.exit(2)
+
+
+async def hangs(item: object) -> None:
+    await asyncio.Event().wait()
+
+
+class AsyncCallable:
+    async def __call__(self, item: object) -> None:
+        raise AssertionError("it is refused")
+
+
+@pytest.mark.parametrize("timeout", [None, SECONDS])
+async def test_a_handler_of_each_kind_runs_once(timeout: float | None) -> None:
+    done: list[int] = []
+
+    async def note(item: int) -> None:
+        done.append(item)
+
+    with ThreadPoolExecutor() as pool:
+        kinds = [note, partial(note), lambda item: note(item), done.append, partial(pool.submit, done.append)]
+        for number, function in enumerate(kinds):
+            await Handler(function, timeout)(number)
+            assert done == list(range(number + 1))
+        with pytest.raises(ZeroDivisionError):
+            await Handler(partial(pool.submit, divmod, 1), timeout)(0)
+
+
+@pytest.mark.parametrize("function", [generator, async_generator])
+async def test_a_generator_never_counts_as_done(function: Callable[[object], object]) -> None:
+    with pytest.raises(TypeError, match="yields"):
+        Handler(partial(function))
+    with pytest.raises(TypeError, match="yields"):
+        await Handler(lambda item: function(item))(1)
+
+
+@pytest.mark.parametrize("timeout", [None, SECONDS])
+async def test_the_workers_cancellation_is_no_failure(timeout: float | None) -> None:
+    with pytest.raises(TimeoutError, match=r"^$"):
+        async with asyncio.timeout(0.01):
+            await Handler(hangs, timeout)(1)
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+async def test_an_exit_by_a_signal_still_ends_the_worker(wrapped: bool) -> None:
+    leave = partial(lambda number, frame: sys.exit()) if wrapped else lambda *_: sys.exit()
+    before = signal.signal(signal.SIGTERM, leave)
+    try:
+        with pytest.raises(SystemExit):
+            await Handler(signal.raise_signal)(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+async def test_the_limit_holds_for_a_handler_whose_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callables, "UNWIND_SECONDS", 0.01)
+    meeting = asyncio.Barrier(2)
+
+    async def stubborn(item: object) -> None:
+        try:
+            await hangs(item)
+        finally:
+            await meeting.wait()
+
+    with pytest.raises(TimeoutError, match=r"did not end in 0\.01 s"):
+        await Handler(stubborn, 0.01)(1)
+    await meeting.wait()
+
+
+async def test_an_async_listener_is_run() -> None:
+    heard: asyncio.Queue[int] = asyncio.Queue()
+    tell("a listener", heard.put, 7)
+    assert await asyncio.wait_for(heard.get(), SECONDS) == 7
+
+
+async def test_a_blocking_listener_that_exits_is_told_again() -> None:
+    heard = threading.Event()
+    lane = Lane(lambda step: step())
+    lane.tell((sys.exit,))
+    lane.tell((heard.set,))
+    assert await asyncio.to_thread(heard.wait, SECONDS)
+
+
+async def test_an_early_stop_ends_the_loops_that_were_started_and_no_later_one() -> None:
+    loops = Stoppable()
+    started = asyncio.gather(loops.run(hangs(1)), loops.run(hangs(2)))
+    loops.stop()
+    await asyncio.wait_for(started, SECONDS)
+    later: asyncio.Queue[int] = asyncio.Queue()
+    await loops.run(later.put(1))
+    assert later.qsize() == 1
+
+
+# every run()
+
+each_runner = pytest.mark.parametrize("kind", ["queue", "work", "group"])
+
+
+def runner(library: Any, kv: object, kind: str) -> tuple[Any, Callable[..., Any], Callable[..., Any]]:
+    """Return what has ``run``, how an item gets there, and how its dead letters are read."""
+    if kind == "group":
+        topic = library.Topic(kv, "mail")
+        group = topic.consume("senders", tries=1, shards=1)
+        return group, topic.publish, group.dead_letters
+    work = library.Work(kv, "mail", max_tries=1)
+    return work if kind == "work" else work.queue, work.submit, work.queue.dead_letters
+
+
+@each_runner
+@pytest.mark.parametrize(
+    ("fault", "said"), [(meets_cancellation, "CancelledError"), (exits, "SystemExit(2)"), (hangs, "did not end in")]
+)
+async def test_an_odd_end_is_a_failed_try(kv: Client, kind: str, fault: Any, said: str) -> None:
+    worker, put, dead_letters = runner(recipes, kv, kind)
+    await put("bad")
+    await put("good")
+    limit = timedelta(milliseconds=50) if fault is hangs else None
+    async with asyncio.timeout(SECONDS):
+        await worker.run(lambda item: fault(item) if item.text == "bad" else worker.stop(), timeout=limit)
+    (dead,) = await dead_letters()
+    assert said in repr(dead)
+
+
+@each_runner
+async def test_a_blocking_worker_refuses_async_and_leaves_a_hung_thread(
+    endpoint: str, namespace: str, kind: str
+) -> None:
+    released = threading.Event()
+    with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
+        worker, put, dead_letters = runner(sync, kv, kind)
+        put("hangs")
+        for function in (hangs, partial(hangs), AsyncCallable(), generator, None):
+            with pytest.raises(TypeError, match="give"):
+                worker.run(function)
+
+        def handler(item: object) -> None:
+            worker.stop()
+            released.wait()
+
+        try:
+            worker.run(handler, timeout=0.05)
+        finally:
+            released.set()
+        assert "did not end in" in repr(dead_letters())
+
+
+@pytest.mark.parametrize("kind", ["queue", "work", "group", "cron"])
+async def test_a_stop_before_run_is_kept(kv: Client, kind: str) -> None:
+    worker = recipes.Cron(kv, "report", "@yearly") if kind == "cron" else runner(recipes, kv, kind)[0]
+    worker.stop()
+    await asyncio.wait_for(worker.run(hangs), SECONDS)
+
+
+# the other recipes
+
+
+async def test_a_coroutine_behind_a_lambda_is_run_for_a_blocking_recipe(endpoint: str) -> None:
+    with sync.Client(endpoint) as kv:
+        assert sync.STM(kv).run(lambda _: asyncio.sleep(0, "ran")) == "ran"
+
+
+async def test_plain_functions_do_for_transactions_and_health_checks(kv: Client) -> None:
+    await STM(kv).run(lambda transaction: transaction.put("k", "v"))
+    assert await kv.get("k") is not None
+    registry = Registry(kv)
+    async with registry.register("api", "127.0.0.1:1", check=lambda: True), registry.discover("api") as view:
+        await view.wait_for(timeout=SECONDS)
+
+
+async def test_an_async_condition_is_not_taken_for_true(kv: Client) -> None:
+    config = recipes.HotConfig(kv, "config", model=dict, default={})
+    for view in (Cache(kv, "k/"), Group(kv, "g").view(), Registry(kv).discover("api"), config):
+        async with view:
+            with pytest.raises(TypeError, match="give a plain def"):
+                await view.wait_for(hangs)
+
+
+async def test_a_stray_cancellation_in_the_work_on_a_partition_is_its_failure(kv: Client) -> None:
+    async with asyncio.timeout(SECONDS), Partitioner(kv, "shards", 1, settle=0) as member:
+        with pytest.raises(RuntimeError, match="CancelledError"):
+            await member.run(meets_cancellation)

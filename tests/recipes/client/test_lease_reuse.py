@@ -1,0 +1,187 @@
+"""A lock's lease goes on to the next lock, and no holder notices."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from datetime import timedelta
+from unittest.mock import Mock
+
+import pytest
+
+from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
+from recipes._core import leased_key
+from recipes.client import lease_reuse
+from recipes.client.background import lease_loop
+from recipes.testing import FaultProxy, expire_session, pause_session
+from tests.recipes.cancellation import CancelAt, Moment
+from tests.recipes.conftest import Connect
+from tests.recipes.lock_costs import Costs
+from tests.recipes.referee import MAKERS
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 30
+TTL = 600
+
+
+@pytest.fixture(autouse=True)
+def costs(kv: Client, monkeypatch: pytest.MonkeyPatch) -> Costs:
+    return Costs(monkeypatch, kv)
+
+
+async def lease_of_a_lock(kv: Client, ttl: int | timedelta = TTL) -> int:
+    """Take and release a lock; return its lease without naming it."""
+    async with Lock(kv, "x", ttl=ttl) as held:
+        return held.session._lease_id
+
+
+async def revoked(kv: Client, lease: int) -> None:
+    async with asyncio.timeout(SECONDS):
+        while lease in await kv.leases():  # noqa: ASYNC110 - only the server knows
+            await asyncio.sleep(0.02)
+
+
+@pytest.mark.parametrize("tasks", [1, 30])
+@pytest.mark.parametrize("kind", ["lock", "election", "write", "semaphore2"])
+async def test_a_free_one_takes_two_requests_and_reads_no_key(
+    kv: Client, costs: Costs, kind: str, tasks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 600)
+    together = asyncio.Barrier(tasks)
+
+    async def hold(number: int) -> None:
+        async with MAKERS[kind](kv, str(number), ttl=TTL):
+            await together.wait()
+            assert not kv._core.watches._subscriptions
+
+    await asyncio.gather(*map(hold, range(tasks)))
+    costs.requests.clear()
+    await asyncio.gather(*map(hold, range(tasks)))
+    assert (costs.requests, costs.keys) == ({"Txn": tasks, "DeleteRange": tasks}, 0)
+
+
+async def test_only_a_lock_with_the_same_ttl_gets_it(kv: Client) -> None:
+    lease = await lease_of_a_lock(kv)
+    assert await lease_of_a_lock(kv, TTL + 1) != lease
+    assert await lease_of_a_lock(kv, timedelta(seconds=TTL)) == lease
+
+
+@pytest.mark.parametrize("by", ["session", "number of the key"])
+async def test_keys_attached_to_it_go_at_the_release(kv: Client, by: str) -> None:
+    await lease_of_a_lock(kv)
+    async with Lock(kv, "x", ttl=TTL) as held:
+        await kv.put("mine", "", lease=held.session if by == "session" else (await kv.range(held.key))[0].lease_id)
+    assert await kv.get("mine") is None
+
+
+@pytest.mark.parametrize("kind", MAKERS)
+async def test_what_is_held_with_its_session_goes_at_the_release(kv: Client, kind: str) -> None:
+    async with AsyncExitStack() as later:
+        async with Lock(kv, "x", ttl=TTL) as held:
+            second = await later.enter_async_context(MAKERS[kind](kv, "y", session=held.session, on_lost="event"))
+        assert second.lost
+        assert not await kv.txn(when=[second.guard()])
+
+
+async def test_a_lock_tried_with_its_session_goes_at_the_release(kv: Client) -> None:
+    async with Lock(kv, "x", ttl=TTL) as held:
+        second = await Lock(kv, "y", session=held.session).try_acquire()
+    assert not await kv.txn(when=[second.guard()])
+
+
+async def test_no_session_reaches_another_lock(kv: Client) -> None:
+    async with Lock(kv, "x", ttl=TTL) as earlier:
+        pass
+    async with Lock(kv, "x", ttl=TTL) as held, Lock(kv, "y", ttl=TTL, on_lost="event") as beside:
+        assert earlier.session.lost
+        with pytest.raises(LeaseNotFoundError):
+            await kv.put("late", "", lease=earlier.session)
+        for other in (earlier, beside):
+            await expire_session(other.session)
+            await other.session.close()
+        assert await kv.txn(when=[held.guard()])
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+async def test_one_that_was_revoked_meanwhile_is_replaced(kv: Client, blocking: bool) -> None:
+    await kv.revoke_lease(await lease_of_a_lock(kv))
+    lock = Lock(kv, "x", ttl=TTL)
+    assert await lock.acquire(blocking)
+    assert await lock.release()
+
+
+async def test_one_that_runs_out_in_an_outage_does_not_end_the_wait(endpoint: str, namespace: str) -> None:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
+        async with Lock(kv, "x", ttl=TTL) as held:
+            clock = held.session._clock
+        assert clock is not None
+        proxy.cut()
+        lock = Lock(kv, "x", ttl=TTL)
+        acquiring = asyncio.create_task(lock.acquire(timedelta(seconds=SECONDS)))
+        await asyncio.sleep(0)
+        clock.lose("no renewal came")
+        proxy.restore()
+        assert not (await acquiring).lost
+        assert await lock.release()
+
+
+@pytest.mark.parametrize("moment", ["early", "late"])
+async def test_a_cancelled_attempt_ends_it(kv: Client, moment: Moment) -> None:
+    lease = await lease_of_a_lock(kv)
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.ensure_future(CancelAt(Lock(kv, "x", ttl=TTL).acquire(), 1, moment))
+    assert lease not in await kv.leases()
+
+
+async def test_a_release_whose_answer_is_lost_ends_it(kv: Client, endpoint: str, namespace: str) -> None:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as other:
+        lock = Lock(other, "x", ttl=TTL)
+        held = await lock.acquire()
+        lease = held.session._lease_id
+        async with kv.watch(held.key, start_revision=held.fencing_token + 1) as events:
+            proxy.hold_answers()
+            releasing = asyncio.create_task(lock.release())
+            await events.next(SECONDS)
+        proxy.drop()
+        proxy.restore()
+        assert await releasing
+        assert lease not in await kv.leases()
+
+
+@pytest.mark.parametrize("limit", ["IDLE_SECONDS", "AGE_SECONDS_MAX"])
+async def test_it_is_not_kept_for_ever(kv: Client, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease_reuse, limit, 0.05 if limit == "IDLE_SECONDS" else 0)
+    for _ in range(2):
+        await revoked(kv, await lease_of_a_lock(kv))
+
+
+async def test_it_ends_with_the_client(kv: Client, connect: Connect) -> None:
+    async with await connect() as other:
+        lease = await lease_of_a_lock(other)
+    await revoked(kv, lease)
+
+
+async def test_one_that_nobody_renews_is_not_kept(kv: Client) -> None:
+    async with Lock(kv, "x", ttl=TTL) as held:
+        lease = held.session._lease_id
+        pause_session(held.session)
+    assert lease not in await kv.leases()
+
+
+async def test_a_loss_before_the_watch_begins_is_raised(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 600)
+    with pytest.raises(SessionLostError, match="lock 'x' is no longer held"):
+        async with Lock(kv, "x") as held:
+            await kv.delete(held.key)
+
+
+async def test_locks_in_a_row_wake_the_lease_loop_once(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lease_reuse, "IDLE_SECONDS", 600)
+    wake = Mock()
+    monkeypatch.setattr(lease_reuse.SpareLeases, "_sweep_later", wake)
+    for _ in range(30):
+        async with Lock(kv, "busy", ttl=60):
+            pass
+    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.sleep(0), lease_loop()))
+    assert wake.call_count == 1

@@ -1,0 +1,148 @@
+"""Programs start whenever there is anything to start with, and say what they miss."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pydantic
+import pytest
+
+from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, HotConfig
+from recipes._core import prefix_mirror
+from recipes.testing import FaultProxy
+from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+class Settings(pydantic.BaseModel):
+    pool_size: int = pydantic.Field(default=4, ge=1)
+    fee_percent: float = 1.0
+
+
+async def test_a_program_starts_with_the_newest_valid_version_of_the_history(kv: Client) -> None:
+    store = ConfigStore(kv, "c")
+    await store.publish('{"pool_size": 1}')
+    good = await store.publish('{"pool_size": 2}')
+    await store.stage('{"pool_size": 3}', percent=50)  # was never for all
+    await store.abort()
+    for _ in range(12):  # more than a page of the history
+        bad = await store.publish('{"pool_size": 0}')
+    async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
+        assert (config.current.pool_size, config.version) == (2, good)
+        assert config.last_error is not None
+        assert config.last_error.mod_revision == bad
+        mended = await config.publish(Settings(pool_size=5))
+        await config.wait_for(lambda settings: settings.pool_size == 5, timeout=SECONDS)
+        assert config.version == mended
+        assert config.last_error is None
+
+
+@pytest.mark.parametrize("tree", [False, True])
+@pytest.mark.parametrize("compacted", [False, True])
+async def test_a_new_process_agrees_with_running_ones_after_plain_puts(kv: Client, tree: bool, compacted: bool) -> None:
+    async def put(size: int) -> int:
+        return (await (kv.put("c/pool_size", str(size)) if tree else kv.put("c", {"pool_size": size}))).revision
+
+    await ConfigStore(kv, "c", tree=tree).publish('{"pool_size": 1}')
+    good = await put(2)
+    async with HotConfig(kv, "c", model=Settings, tree=tree) as running:
+        if not compacted:
+            await running.close()  # as one that may only read, it leaves no copy
+        await put(0)
+        bad = await put(-1)
+        if compacted:
+            await eventually(running.store.refusals)
+            await kv.compact(bad)
+        async with HotConfig(kv, "c", model=Settings, tree=tree) as new:
+            assert (new.current.pool_size, new.version) == (running.current.pool_size, running.version) == (2, good)
+
+
+async def test_a_cache_that_is_newer_than_the_history_wins(kv: Client, tmp_path: Path) -> None:
+    store = ConfigStore(kv, "c")
+    await store.publish('{"pool_size": 1}')
+    await kv.put("c", '{"pool_size": 2}')  # without an entry
+    cache = tmp_path / "c.json"
+    async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+        assert config.current.pool_size == 2
+    await kv.compact((await kv.put("c", "{")).revision)
+    async with HotConfig(kv, "c", model=Settings) as config:
+        assert config.current.pool_size == 1
+    for _ in range(2):  # what it fell back to is kept for the next start
+        async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+            assert config.current.pool_size == 2
+
+
+async def test_a_program_starts_with_its_default_when_nothing_valid_is_stored(kv: Client) -> None:
+    await kv.put("c", '{"pool_size": 0}')
+    with pytest.raises(ConfigInvalidError):
+        await HotConfig(kv, "c", model=Settings).open()
+    async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
+        assert (config.current, config.version) == (Settings(), 0)
+        assert config.refused == 1
+        await kv.put("c", '{"pool_size": 7}')
+        await config.wait_for(lambda settings: settings.pool_size == 7, timeout=SECONDS)
+
+
+@pytest.mark.parametrize("stored", ['{"pool_size": 7}', "{"])
+async def test_a_program_starts_with_its_default_while_no_server_can_be_reached(
+    endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, stored: str
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.1)
+    store = ConfigStore(await connect(), "c")
+    await store.publish('{"pool_size": 7}')
+    await store._client.put("c", stored)
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
+        proxy.cut()
+        with pytest.raises(ClientError):
+            await HotConfig(kv, "c", model=Settings).open()
+        async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
+            assert (config.current, config.version) == (Settings(), 0)
+            assert config.stale_seconds > 0
+            proxy.restore()
+            # Also when what is in force is invalid: then the newest valid one takes the default's place.
+            await config.wait_for(lambda settings: settings.pool_size == 7, timeout=SECONDS)
+            assert (config.last_error is None) is (stored != "{")
+
+
+async def test_a_mistyped_field_is_reported(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    await kv.put("c", '{"fee_percnt": 3, "pool_size": 2}')
+    async with HotConfig(kv, "c", model=Settings) as config:
+        assert config.unknown_fields == {"fee_percnt": "fee_percent"}
+        assert "'fee_percnt' is no field and has no effect: did you mean 'fee_percent'?" in caplog.text
+        await kv.put("c", '{"fee_percent": 3, "pool_size": 2}')
+        await config.wait_for(lambda settings: settings.fee_percent == 3, timeout=SECONDS)
+        assert config.unknown_fields == {}
+
+
+class Aliased(pydantic.BaseModel):
+    size: int = pydantic.Field(default=1, validation_alias=pydantic.AliasChoices("size", "pool_size"))
+    host: str = pydantic.Field(validation_alias=pydantic.AliasChoices("host", "server"))
+
+
+async def test_another_name_of_a_field_is_no_mistake(kv: Client) -> None:
+    await kv.put("c.yaml", "pool_size: 3\nserver: a")
+    async with HotConfig(kv, "c.yaml", model=Aliased) as config:
+        assert (config.current.size, config.current.host) == (3, "a")
+        assert config.unknown_fields == {}
+
+
+async def test_a_callback_for_a_field_that_does_not_exist_is_refused(kv: Client) -> None:
+    config = HotConfig(kv, "c", model=Settings)
+    with pytest.raises(ValueError, match="Settings has no field 'pool_sise': did you mean 'pool_size'"):
+        config.on_change("pool_sise")
+
+
+async def test_a_program_that_may_only_read_starts_and_follows(endpoint: str, kv: Client) -> None:
+    """The schema and refusals are told on the side; here the side is a client that is closed."""
+    await kv.put("c", '{"pool_size": 2}')
+    client = Client(endpoint, namespace=kv.namespace)
+    config = await HotConfig(client, "c", model=Settings).open()
+    await client.close()
+    await asyncio.sleep(0)
+    assert config.current.pool_size == 2
+    await config.close()

@@ -1,0 +1,327 @@
+"""Publishing, history, rollback, staged releases, and the file for a start without servers."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pydantic
+import pytest
+
+from recipes import Client, ConfigConflictError, ConfigInvalidError, ConfigStore, HotConfig, ModRevision, Put
+from recipes._core import prefix_mirror
+from recipes.client.idempotent_writes import commit_once
+from recipes.config import reader
+from recipes.config import store as store_module
+from recipes.config.document import read_document, write_document
+from recipes.config.records import Action
+from recipes.config.schema import as_meant
+from recipes.testing import FaultProxy, compact
+from tests.recipes.conftest import Connect
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+class Database(pydantic.BaseModel):
+    host: str = "localhost"
+    password: pydantic.SecretStr = pydantic.SecretStr("")
+
+
+class Settings(pydantic.BaseModel):
+    pool_size: int = pydantic.Field(default=4, ge=1)
+    name: str = "app"
+    db: Database = Database()
+    token: str = pydantic.Field(default="", json_schema_extra={"writeOnly": True})
+
+
+def pool(size: int) -> Settings:
+    return Settings(pool_size=size)
+
+
+async def test_every_change_has_an_entry_that_says_who_and_why(kv: Client) -> None:
+    store = ConfigStore(kv, "c")
+    assert await store.current() is None
+    assert await store.history() == []
+    first = await store.publish('{"size": 1}', who="ann", why="the beginning")
+    by_hand = (await kv.put("c", '{"size": 2}')).revision
+    third = await store.publish('{"size": 3}', who="bob", why="more load")
+    back = await store.rollback(by_hand, who="ann", why="less load")
+    history = await store.history()
+    assert [(entry.version, entry.action, entry.who, entry.why, entry.document) for entry in history] == [
+        (back, Action.ROLLBACK, "ann", "less load", '{"size": 2}'),
+        (third, Action.PUBLISH, "bob", "more load", '{"size": 3}'),
+        (by_hand, Action.PUT, "", "", '{"size": 2}'),
+        (first, Action.PUBLISH, "ann", "the beginning", '{"size": 1}'),
+    ]
+    assert back > third  # a rollback is a new version
+    assert history[0].source == by_hand
+    assert history[0].when is not None
+    item = await kv.get("c")
+    assert item is not None
+    assert (item.text, item.mod_revision) == ('{"size": 2}', back)
+    assert await store.current() == history[0]
+    titles = [f"--- c {first}", f"+++ c {back}", "@@ -1 +1 @@"]
+    assert (await store.diff(first)).splitlines() == [*titles, '-{"size": 1}', '+{"size": 2}']
+    assert await store.diff(back) == ""
+    assert len(await store.history(limit=2)) == 2
+    with pytest.raises(LookupError, match="no version 1 in its history"):
+        await store.rollback(1)
+
+
+async def test_two_editors_do_not_overwrite_each_other(kv: Client, connect: Connect) -> None:
+    ann, bob = ConfigStore(kv, "c"), ConfigStore(await connect(), "c")
+    seen = await ann.publish('{"size": 1}')
+    results = await asyncio.gather(
+        *(editor.publish(f'{{"size": {n}}}', expect_version=seen) for n, editor in enumerate((ann, bob) * 5)),
+        return_exceptions=True,
+    )
+    versions = [result for result in results if isinstance(result, int)]
+    assert len(versions) == 1
+    assert all(isinstance(result, ConfigConflictError) for result in results if not isinstance(result, int))
+    assert [entry.version for entry in await ann.history()] == [versions[0], seen]
+    with pytest.raises(ConfigConflictError, match="there already"):
+        await bob.publish("{}", expect_version=0)
+
+
+async def test_a_txn_whose_answer_is_lost_happens_once(endpoint: str, namespace: str, connect: Connect) -> None:
+    other = await connect()
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv,
+        other.watch("c") as events,
+    ):
+        await kv.get("a round trip")
+        proxy.hold_answers()
+        writing = asyncio.ensure_future(
+            commit_once(kv, "c@history/1", [Put("c@history/1", ""), Put("c", "new")], when=[ModRevision("c") == 0])
+        )
+        event = await events.next(SECONDS)
+        proxy.drop()
+        proxy.restore()
+        assert await writing == event.revision
+        assert await commit_once(kv, "m", [Put("m", "")], when=[ModRevision("c") == 0]) is None
+        assert await kv.get("m") is None
+
+
+async def test_secrets_are_stored_but_never_shown(kv: Client) -> None:
+    async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
+        first = await config.publish(Settings(db=Database(password=pydantic.SecretStr("hunter2")), token="t0p"))
+        await config.wait_for(lambda now: now.db.password.get_secret_value() == "hunter2", timeout=SECONDS)
+        secret = Settings(pool_size=9, db=Database(password=pydantic.SecretStr("correct horse")), token="t0p")
+        await config.publish(secret)
+        await config.wait_for(lambda now: now == secret, timeout=SECONDS)
+    store = ConfigStore(kv, "c")  # knows no model, as kvctl
+    await store.publish('{"pool_size": 7, "db": {"password": "battery"}}')
+    difference = await store.diff(first)
+    shown = "".join(store.show(entry) for entry in await store.history())
+    for word in ("hunter2", "correct", "battery", "t0p"):
+        assert word not in difference + shown
+    assert '-    "password": "<secret>"' in difference
+    assert '+    "password": "<secret, changed>"' in difference
+    assert "password" in str(config.schema())
+
+
+async def test_a_broken_document_is_refused_before_it_is_stored(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    for key, document in (("c", "{"), ("c.yaml", "a: ]"), ("c.toml", "a =")):
+        with pytest.raises(ConfigInvalidError, match="cannot be read"):
+            await ConfigStore(kv, key).publish(document)
+    with pytest.raises(ConfigInvalidError, match="too large"):
+        await ConfigStore(kv, "c").publish('"' + "x" * store_module.DOCUMENT_BYTES_MAX + '"')
+    with pytest.raises(ConfigInvalidError, match="is a list"):
+        await ConfigStore(kv, "c", tree=True).publish('{"tags": ["a"]}')
+    assert not await kv.range("c", prefix=True)
+
+
+async def test_what_others_wrote_among_its_keys_is_told_and_hurts_nothing_else(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = ConfigStore(kv, "c")
+    version = await store.publish('{"size": 1}')
+    for nonsense in ("{", "[]", "{}", '{"action": "dance"}'):
+        await kv.put("c@history/x", nonsense)
+        assert [entry.version for entry in await store.history()] == [version]
+    assert "c@history/x is left out of the history" in caplog.text
+    await store.publish('{"size": 2}')
+    for nonsense in ("{", "[]", "{}", '{"labels": {}}'):
+        await kv.put("c@staged", nonsense)
+        with pytest.raises(ConfigInvalidError, match="c@staged is no staged release"):
+            await store.staged()
+
+
+async def test_the_history_has_an_end(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "HISTORY_VERSIONS", 3)
+    store = ConfigStore(kv, "c")
+    versions = [await store.publish(f'{{"size": {size}}}') for size in range(6)]
+    assert [entry.version for entry in await store.history()] == versions[:2:-1]
+
+
+@pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
+async def test_publishing_in_every_format(kv: Client, key: str) -> None:
+    wanted = Settings(name='é "quoted"\n', pool_size=7, db=Database(host="h", password=pydantic.SecretStr("\x7f")))
+    async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
+        version = await config.publish(wanted)
+        await config.wait_for(lambda now: now == wanted, timeout=SECONDS)
+        assert config.version == version
+
+
+async def test_publishing_a_tree_of_keys(kv: Client) -> None:
+    await kv.put("c/db/host", "h")
+    await kv.put("c/token", "old")
+    async with HotConfig(kv, "c", model=Settings, tree=True) as config:
+        changed = config.current.model_copy(update={"pool_size": 9})
+        await config.publish(changed)
+        await config.wait_for(lambda now: now.pool_size == 9, timeout=SECONDS)
+        item = await kv.get("c/pool_size")
+        assert item is not None
+        assert (item.text, item.mod_revision) == ("9", config.version)
+        history = await config.store.history()
+        await config.store.rollback(history[1].version)
+        await config.wait_for(lambda now: now.pool_size == 4, timeout=SECONDS)
+        assert [item.key for item in await kv.range("c/", prefix=True)] == ["c/db/host", "c/token"]
+        with pytest.raises(ConfigConflictError):
+            await config.publish(changed, expect_version=history[1].version)
+
+
+async def test_a_staged_release_reaches_some_then_all(kv: Client, connect: Connect) -> None:
+    await ConfigStore(kv, "c").publish('{"pool_size": 1}')
+    async with (
+        HotConfig(await connect(), "c", model=Settings, labels={"zone": "a"}) as canary,
+        HotConfig(await connect(), "c", model=Settings, labels={"zone": "b"}) as other,
+    ):
+        seen: list[int] = []
+        last = asyncio.Event()
+
+        @canary.on_change("pool_size")
+        def note(old: int, new: int) -> None:
+            seen.append(new)
+            if new == 3:
+                last.set()
+
+        staged = await other.stage(pool(2), labels={"zone": "a"}, why="try it")
+        await canary.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
+        assert (canary.is_staged, canary.version, other.is_staged) == (True, staged, False)
+        with pytest.raises(ConfigConflictError, match="uses the staged release"):
+            await canary.publish(pool(3))
+        release = await canary.store.staged()
+        assert release is not None
+        assert (release.version, str(release.audience), release.why) == (staged, "zone=a", "try it")
+        promoted = await other.store.promote(why="it works")
+        await other.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
+        await canary.wait_for(lambda now: not canary.is_staged, timeout=SECONDS)
+        assert canary.version == other.version == promoted
+        assert await canary.store.staged() is None
+        await other.publish(pool(3))
+        await canary.wait_for(lambda now: now.pool_size == 3, timeout=SECONDS)
+        await asyncio.wait_for(last.wait(), SECONDS)
+        assert seen == [2, 3]  # never back to 1 in between
+        assert [entry.action for entry in await other.store.history()] == ["publish", "promote", "stage", "publish"]
+
+
+async def test_an_aborted_release_leaves_nothing_behind(kv: Client, connect: Connect) -> None:
+    store = ConfigStore(kv, "c")
+    version = await store.publish('{"pool_size": 1}')
+    async with HotConfig(await connect(), "c", model=Settings, instance="host-1") as config:
+        await store.stage('{"pool_size": 2}', percent=0.001)
+        await store.widen(percent=99.9999)
+        await config.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
+        await store.abort(why="it does not work")
+        await config.wait_for(lambda now: now.pool_size == 1, timeout=SECONDS)
+        assert (config.is_staged, config.version) == (False, version)
+        assert await kv.get("c@staged") is None
+        for change in (store.promote(), store.abort(), store.widen(percent=5)):
+            with pytest.raises(LookupError, match="no staged release"):
+                await change
+        with pytest.raises(ValueError, match="for some"):
+            await store.stage("{}")
+
+
+async def test_a_release_is_not_promoted_over_a_newer_version(kv: Client) -> None:
+    store = ConfigStore(kv, "c")
+    await store.publish('{"pool_size": 1}')
+    await store.stage('{"pool_size": 2}', percent=50)
+    await store.publish('{"pool_size": 3}')
+    with pytest.raises(ConfigConflictError):
+        await store.promote()
+    current = await store.current()
+    assert current is not None
+    assert current.document == '{"pool_size": 3}'
+
+
+async def test_an_invalid_release_is_refused_and_the_document_still_followed(kv: Client, connect: Connect) -> None:
+    store = ConfigStore(kv, "c")
+    await store.publish('{"pool_size": 1}')
+    async with HotConfig(await connect(), "c", model=Settings, labels={"zone": "a"}) as config:
+        await store.stage('{"pool_size": 0}', labels={"zone": "a"})
+        error = await config.wait_refused(timeout=SECONDS)
+        assert "staged release of c is invalid: pool_size" in str(error)
+        await store.publish('{"pool_size": 5}')
+        await config.wait_for(lambda now: now.pool_size == 5, timeout=SECONDS)
+        assert config.refused == 1
+        assert config.last_error is error
+        await store.abort()
+        await store.publish('{"pool_size": 6}')
+        await config.wait_for(lambda now: now.pool_size == 6, timeout=SECONDS)
+        assert config.last_error is None
+
+
+async def test_it_starts_from_its_file_while_no_server_can_be_reached(
+    endpoint: str, namespace: str, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.2)
+    store = ConfigStore(await connect(), "c")
+    cache = tmp_path / "c.json"
+    await store.publish('{"pool_size": 1}')
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
+        async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+            await store.publish('{"pool_size": 2}')
+            await config.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
+            bad = await store.publish('{"pool_size": 0}')
+            await config.wait_refused(timeout=SECONDS)
+        # What is stored is invalid: the last good one survives the restart.
+        async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+            assert config.current.pool_size == 2
+            assert config.last_error is not None
+            assert config.last_error.mod_revision == bad
+        proxy.cut()
+        async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+            assert config.current.pool_size == 2
+            assert config.stale_seconds > 0
+            await store.publish('{"pool_size": 3}')
+            await compact(store._client)
+            proxy.restore()
+            await config.wait_for(lambda now: now.pool_size == 3, timeout=SECONDS)
+        cache.write_text("{")
+        async with HotConfig(kv, "c", model=Settings, cache=cache) as config:
+            assert config.current.pool_size == 3
+
+
+async def test_a_promotion_during_an_outage_is_caught_up_with(
+    endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.1)
+    store = ConfigStore(await connect(), "c")
+    await store.publish('{"pool_size": 1}')
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace) as kv,
+        HotConfig(kv, "c", model=Settings, labels={"zone": "a"}) as config,
+    ):
+        seen: list[int] = []
+        config.on_change("pool_size")(lambda old, new: seen.append(new))
+        await store.stage('{"pool_size": 2}', labels={"zone": "a"})
+        await config.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
+        proxy.cut()
+        await store.promote()
+        await compact(store._client)
+        proxy.restore()
+        await config.wait_for(lambda now: not config.is_staged, timeout=SECONDS)
+        assert config.current.pool_size == 2
+        assert seen == [2]
+
+
+async def test_documents_survive_the_round_trip() -> None:
+    plain = {"a": [1, 2.5, True, "x"], "b": {"c d": {"e": "\\"}, "f": [{"g": 1}]}, "h": 1e300}
+    for format in ("json", "yaml", "toml"):
+        assert as_meant(read_document(write_document(plain, format), format), {}) == plain  # type: ignore[arg-type]

@@ -1,0 +1,156 @@
+"""``kvctl config`` with a program that uses the configuration: what does not fit is told to who publishes it."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+
+import pydantic
+import pytest
+
+from recipes import Client, ConfigStore, HotConfig
+from recipes.ctl.cli import main
+from tests.recipes.conftest import Connect
+from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
+
+__all__ = ["kvctl"]
+
+pytestmark = pytest.mark.asyncio
+
+
+class Settings(pydantic.BaseModel):
+    pool_size: int = pydantic.Field(default=4, ge=1)
+    fee_percent: float = 1.0
+
+    @pydantic.field_validator("pool_size")
+    @classmethod
+    def no_sevens(cls, size: int) -> int:
+        """Refuse what no schema can tell."""
+        if size == 7:
+            raise ValueError("seven is refused")
+        return size
+
+
+async def schema_of(kv: Client, key: str) -> None:
+    """Wait until the program has stored its schema."""
+    now = await kv.range(f"{key}@schema")
+    if not now:
+        async with kv.watch(f"{key}@schema", start_revision=now.revision + 1) as events:
+            await events.next(SECONDS)
+
+
+async def both_outputs(*arguments: str, stdin: str = "") -> tuple[str, str]:
+    """Run kvctl, which must succeed; return what it printed, and what it complained about."""
+    out, err = io.BytesIO(), io.BytesIO()
+    ended = await asyncio.to_thread(main, list(arguments), io.BytesIO(stdin.encode()), out, err, {})
+    assert ended == 0, err.getvalue().decode()
+    return out.getvalue().decode(), err.getvalue().decode()
+
+
+@pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
+async def test_a_document_that_does_not_fit_the_programs_schema_is_not_stored(
+    kv: Client, kvctl: Kvctl, key: str
+) -> None:
+    documents = {"c": '{"pool_size": %s}', "c.yaml": "pool_size: %s", "c.toml": "pool_size = %s"}
+    async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
+        await schema_of(kv, key)
+        for command in (["publish"], ["stage", "--percent=50"]):
+            told = await kvctl("config", *command, key, stdin=documents[key] % 0, code=1)
+            assert "not stored" in told
+            assert "pool_size: should be at least 1" in told
+        assert await kv.get(key) is None
+        assert config.refused == 0
+        told = await kvctl("config", "publish", key, "--unchecked", stdin=documents[key] % 0, code=1)
+        assert "these stay with what they had" in told
+        assert config.refused == 1
+
+
+async def test_a_version_that_instances_refuse_is_told_to_who_published_it(kv: Client, kvctl: Kvctl) -> None:
+    store = ConfigStore(kv, "c")
+    async with (
+        HotConfig(kv, "c", model=Settings, default=Settings(), instance="web-1") as one,
+        HotConfig(kv, "c", model=Settings, default=Settings(), instance="web-2") as two,
+    ):
+        await schema_of(kv, "c")
+        told = await kvctl("config", "publish", "c", "--wait", "60s", stdin='{"pool_size": 7}', code=1)
+        assert "web-1: pool_size: Value error, seven is refused" in told
+        assert {refusal.instance for refusal in await store.refusals()} <= {"web-1", "web-2"}
+        newest = json.loads(await kvctl("config", "history", "c", "-w", "json"))[0]
+        assert newest["refused"]
+        assert "REFUSED" in await kvctl("config", "history", "c")
+        await kvctl("config", "publish", "c", "--wait", "1ms", stdin='{"pool_size": 8}')
+        for config in (one, two):
+            await config.wait_for(lambda settings: settings.pool_size == 8, timeout=SECONDS)
+        assert await store.refusals() == []
+        assert not await kv.range("c@refused/", prefix=True)
+
+
+async def test_whatever_brings_a_refused_version_tells(kv: Client, kvctl: Kvctl) -> None:
+    store = ConfigStore(kv, "c")
+    refused = await store.publish('{"pool_size": 7}')
+    await store.publish('{"pool_size": 1}')
+    async with HotConfig(kv, "c", model=Settings, instance="web-1", labels={"zone": "a"}) as config:
+        await schema_of(kv, "c")
+        options = ["--wait=60s", "--label=zone=a"]
+        assert "web-1: pool_size" in await kvctl("config", "stage", "c", *options, stdin='{"pool_size": 7}', code=1)
+        assert "web-1: pool_size" in await kvctl("config", "promote", "c", "--wait=60s", code=1)
+        assert "web-1: pool_size" in await kvctl("config", "rollback", "c", str(refused), "--wait=60s", code=1)
+        assert config.current.pool_size == 1
+
+
+async def test_a_late_refusal_of_an_old_version_is_not_told(kv: Client, connect: Connect) -> None:
+    store = ConfigStore(kv, "c")
+    async with HotConfig(await connect(), "c", model=Settings, default=Settings()) as config:
+        bad = await store.publish('{"pool_size": 0}')
+        await config.wait_refused(timeout=SECONDS)
+        assert [refusal.version for refusal in await store.wait_refusals(bad, seconds=SECONDS)] == [bad]
+        await kv.put("c", '{"pool_size": 3}')  # with another tool, which removes nothing
+        assert await store.refusals() == []
+
+
+async def test_a_mistyped_field_is_told_and_stored(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
+    async with HotConfig(kv, "c", model=Settings, default=Settings()):
+        await schema_of(kv, "c")
+    options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
+    _, told = await both_outputs("config", "publish", "c", *options, stdin='{"fee_percnt": 2}')
+    assert "'fee_percnt' is no field that programs know" in told
+    assert "did you mean 'fee_percent'?" in told
+    assert await kv.get("c") is not None
+
+
+async def test_the_stored_schema_has_no_secret(kv: Client) -> None:
+    class Secretive(pydantic.BaseModel):
+        token: str = pydantic.Field(default="s3cret", json_schema_extra={"writeOnly": True})
+        logins: dict[str, str] = {"root": "s3cret"}
+
+    async with HotConfig(kv, "c", model=Secretive, default=Secretive()):
+        await schema_of(kv, "c")
+    stored = await kv.get("c@schema")
+    assert stored is not None
+    assert "token" in stored.text
+    assert "s3cret" not in stored.text
+
+
+@pytest.mark.parametrize(
+    ("key", "document"),
+    [
+        ("c", '{"a": {"size": 1, "size": 2}, "b": {"size": 1}}'),
+        ("c.yaml", "a: &a\n- size: 1\n  size: 2\nb: *a\n"),
+    ],
+)
+async def test_a_field_that_stands_twice_is_told(
+    kv: Client, endpoint: str, namespace: str, key: str, document: str
+) -> None:
+    options = ["--endpoints", endpoint, "--namespace", namespace]
+    _, told = await both_outputs("config", "publish", key, *options, stdin=document)
+    assert told == "warning: 'size' stands twice, and the last one counts\n"
+
+
+async def test_history_without_the_namespace_says_what_is_missing(kv: Client, endpoint: str, namespace: str) -> None:
+    await ConfigStore(kv, "c").publish("{}")
+    _, told = await both_outputs("config", "history", "c", "--endpoints", endpoint)
+    assert "no configuration at c: if the program's client has a namespace, give it with --namespace" in told
+    listed, told = await both_outputs("config", "history", "c", "--endpoints", endpoint, "--namespace", namespace)
+    assert "publish" in listed
+    assert not told

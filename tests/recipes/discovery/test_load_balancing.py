@@ -1,0 +1,149 @@
+"""Strategies and ejection, without a server."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+
+from recipes import Ejection, Instance, Rendezvous, RoundRobin, TwoChoices, WeightedRandom, ZoneFirst
+from recipes.discovery.load_balancing import Outliers, Strategy
+
+SMALL = Instance("s", "1", "a:1", {"zone": "a"}, weight=1)
+LARGE = Instance("s", "2", "b:1", {"zone": "b"}, weight=9)
+THIRD = Instance("s", "3", "c:1", {"zone": "b"}, weight=1)
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.seconds = 0.0
+
+    def __call__(self) -> float:
+        return self.seconds
+
+
+def test_weights() -> None:
+    strategy = WeightedRandom(random.Random(7))
+    picks = Counter(strategy.pick([SMALL, LARGE], {}).id for _ in range(1000))
+    assert 850 < picks["2"] < 950
+
+
+def test_two_choices_takes_the_less_busy_one_and_never_the_busiest_of_all() -> None:
+    strategy = TwoChoices(random.Random(7))
+    busy = {"1": 5, "3": 9}
+    picks = Counter(strategy.pick([SMALL, LARGE, THIRD], busy).id for _ in range(300))
+    assert picks["3"] == 0
+    assert picks["2"] > picks["1"] > 0
+    assert strategy.pick([SMALL], {}) is SMALL
+
+
+def test_rendezvous_shares_keys_by_weight_and_moves_only_those_of_who_is_gone() -> None:
+    keys = [f"user-{number}" for number in range(2000)]
+    everybody = [SMALL, LARGE, THIRD]
+    before = {key: Rendezvous().pick(everybody, {}, key).id for key in keys}
+    counts = Counter(before.values())
+    assert 1500 < counts["2"] < 1750  # 9 of 11
+    after = {key: Rendezvous().pick([SMALL, THIRD], {}, key).id for key in keys}
+    assert all(after[key] == before[key] for key in keys if before[key] != "2")
+    assert set(after.values()) == {"1", "3"}
+    with pytest.raises(ValueError, match="chooses by key"):
+        Rendezvous().pick(everybody, {})
+
+
+def test_zone_first() -> None:
+    everybody = [SMALL, LARGE, THIRD]
+    near = ZoneFirst("b")
+    assert [near.pick(everybody, {}).id for _ in range(4)] == ["2", "3", "2", "3"]
+    assert ZoneFirst("nowhere").pick(everybody, {}) is SMALL
+    careful = ZoneFirst("a", RoundRobin(), least=2)
+    assert [careful.pick(everybody, {}).id for _ in range(3)] == ["1", "2", "3"]
+
+
+def test_ejection_lasts_longer_each_time_and_ends_with_a_success() -> None:
+    clock = Clock()
+    outliers = Outliers(Ejection(failures=2, seconds=10, seconds_max=30), clock)
+    both = [SMALL, LARGE]
+
+    def fail() -> bool:
+        return outliers.report("1", failed=True)
+
+    assert not fail()
+    assert not outliers.report("1", failed=False)
+    assert not fail()  # only failures in a row count
+    assert fail()
+    assert outliers.keep(both) == [LARGE]
+    assert not fail()  # one that was under way
+    clock.seconds = 10
+    assert outliers.keep(both) == both
+    assert fail()  # on trial: one is enough
+    clock.seconds = 29.9
+    assert outliers.keep(both) == [LARGE]
+    clock.seconds = 30
+    assert fail()
+    clock.seconds = 59.9  # 30, not 40
+    assert outliers.keep(both) == [LARGE]
+    clock.seconds = 60
+    assert not outliers.report("1", failed=False)
+    assert not fail()
+    assert outliers.keep(both) == both
+
+
+def test_when_too_many_fail_the_longest_out_stay_out() -> None:
+    clock = Clock()
+    outliers = Outliers(Ejection(failures=1, seconds=10), clock)
+    for name in "123":
+        outliers.report(name, failed=True)
+        clock.seconds += 1
+    assert outliers.keep([SMALL, LARGE, THIRD]) == [SMALL, LARGE]
+    assert outliers.keep([SMALL]) == [SMALL]
+    outliers.forget("3")
+    assert outliers.keep([SMALL, LARGE, THIRD]) == [SMALL, THIRD]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"failures": 0}, {"seconds": 0}, {"seconds_max": -1}, {"share_max": 1.5}, {"seconds": float("nan")}]
+)
+def test_numbers_that_make_no_sense(wrong: dict[str, float]) -> None:
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        Ejection(**wrong)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("count", [100, 1000])
+@pytest.mark.parametrize("make", [RoundRobin, WeightedRandom, TwoChoices, lambda: ZoneFirst("a", WeightedRandom())])
+def test_a_pick_looks_at_few_of_the_instances(make: Callable[[], Strategy], count: int) -> None:
+    looks = 0
+
+    class Noted(Instance):
+        def __getattribute__(self, name: str) -> object:
+            nonlocal looks
+            looks += 1
+            return super().__getattribute__(name)
+
+    instances = tuple(Noted("s", f"{number:04}", "a:1", {"zone": "a"}) for number in range(count))
+    strategy, outliers = make(), Outliers(Ejection(failures=1, seconds=timedelta(minutes=1)), Clock())
+    outliers.report("0007", failed=True)
+    strategy.pick(outliers.keep(instances), {})
+    looks = 0
+    assert "0007" not in {strategy.pick(outliers.keep(instances), {}).id for _ in range(100)}
+    assert looks <= 12 * 100
+
+
+def test_who_is_left_out_changes_while_the_instances_stay_the_same() -> None:
+    clock, instances = Clock(), (SMALL, LARGE, THIRD)
+    outliers = Outliers(Ejection(failures=1, seconds=10, share_max=1), clock)
+    outliers.report(SMALL.id, failed=True)
+    assert outliers.keep(instances) == (LARGE, THIRD)
+    clock.seconds = 5
+    outliers.report(LARGE.id, failed=True)
+    assert outliers.keep(instances) == (THIRD,)
+    clock.seconds = 10
+    assert outliers.keep(instances) == (SMALL, THIRD)
+
+
+def test_an_async_judge_of_failures_is_refused() -> None:
+    with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
+        Ejection(is_failure=asyncio.sleep)

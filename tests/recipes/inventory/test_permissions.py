@@ -1,0 +1,224 @@
+"""Each recipe runs for a user who may do exactly what ``kvctl role grant-recipe`` grants."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+
+import pytest
+from pydantic import BaseModel
+
+from examples import consumergroup
+from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, RateLimiter, Registry, Work
+from recipes.client.auth import Permission
+from recipes.errors import ClientError
+from recipes.inventory import permissions
+from tests.support.processes import NodeProcess
+
+pytestmark = pytest.mark.processes
+
+SECONDS_MAX = 60
+_numbers = count(1)
+
+
+@pytest.fixture(scope="module")
+def guarded() -> Iterator[NodeProcess]:
+    """A node with a user root."""
+
+    async def enable(endpoint: str) -> None:
+        async with Client(endpoint) as kv:
+            await kv.auth.add_user("root", "root")
+            await kv.auth.grant_role("root", "root")
+            await kv.auth.enable()
+
+    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
+        asyncio.run(enable(node.endpoint))
+        yield node
+
+
+@asynccontextmanager
+async def as_user(node: NodeProcess, granted: Sequence[Permission]) -> AsyncIterator[Client]:
+    """Log in as a new user who may do this and nothing else."""
+    name = f"user{next(_numbers)}"
+    async with Client(node.endpoint, user="root", password="root") as root:
+        await root.auth.add_user(name, "pw")
+        await root.auth.add_role(name)
+        await root.auth.grant_role(name, name)
+        for one in granted:
+            await root.auth.grant_permission(name, one.access, one.key, range_end=one.range_end or None)
+    async with Client(node.endpoint, user=name, password="pw") as kv, asyncio.timeout(SECONDS_MAX):
+        yield kv
+
+
+EXAMPLES = [
+    ("lock", "examples/lock", ["examples/result"]),
+    ("election", "examples/election", []),
+    ("rwlock", "examples/rwlock", ["examples/table"]),
+    ("semaphore", "examples/semaphore", []),
+    ("barrier", "examples/barrier", []),
+    ("doublebarrier", "examples/doublebarrier", []),
+    ("latch", "examples/latch", []),
+    ("counter", "examples/visits", ["examples/orders", "examples/orders/operation"]),
+    ("once", "examples-migration", []),
+    ("queue", "examples-mail", []),
+    ("group", "examples", []),
+    ("partitioner", "examples", []),
+]
+"""The example of each, the name that it uses, and keys of its own."""
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
+async def test_the_example_runs_with_these_permissions_alone(
+    guarded: NodeProcess, recipe: str, name: str, own: list[str]
+) -> None:
+    granted = [*permissions.permissions(recipe, name), *(Permission("readwrite", key.encode()) for key in own)]
+    main = importlib.import_module(f"examples.{recipe}").main
+    async with as_user(guarded, granted) as kv:
+        await main(kv)
+    async with as_user(guarded, granted[1:]) as kv:
+        with pytest.raises(ClientError, match="permission denied"):
+            await main(kv)
+
+
+async def use_topic(kv: Client, root: Client) -> None:
+    await consumergroup.main(kv.namespaced(""))
+
+
+async def use_cron(kv: Client, root: Client) -> None:
+    cron = Cron(kv, "job", 1, retry=True)
+    times = [fire.time async for fire in _first(cron, 2)]
+    assert len(set(times)) == 2
+
+
+async def _first(fires: AsyncIterator[Fire], number: int) -> AsyncIterator[Fire]:
+    """Yield the first of them; asking for the next one ends a run."""
+    async for fire in fires:
+        yield fire
+        number -= 1
+        if not number:
+            return
+
+
+@pytest.mark.asyncio
+async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProcess) -> None:
+    granted = [one for one in permissions.permissions("cron", "old") if not one.key.startswith(b"fires.workers/")]
+    async with as_user(guarded, granted) as kv:
+        cron, times = Cron(kv, "old", 1), set()
+
+        async def handler(fire: Fire) -> None:
+            times.add(fire.time)
+            if len(times) == 2:
+                cron.stop()
+
+        await cron.run(handler)
+        assert len(times) >= 2
+
+
+async def use_work(kv: Client, root: Client) -> None:
+    pool = Work(kv, "pool")
+    async with pool.view() as view, pool.worker("w1") as worker:
+        jobs = [await pool.submit("a"), await pool.submit("b", worker="w1")]
+        for _ in jobs:
+            async with await worker.next(timeout=30) as job:
+                await job.report(0.5)
+                job.set_result("done")
+        assert [await pool.result(job, timeout=30) for job in jobs] == [b"done"] * 2
+        assert set(view.workers) <= {"w1"}
+
+
+async def use_service(kv: Client, root: Client) -> None:
+    async with Registry(kv).register("payments", "10.0.0.1:80") as registration:
+        await registration.update(status="draining")
+
+
+async def use_discovery(kv: Client, root: Client) -> None:
+    async with Registry(root).register("payments", "10.0.0.1:80"), Registry(kv).discover("payments") as payments:
+        await payments.wait_for(lambda view: len(view.available) == 1)
+
+
+async def use_cache(kv: Client, root: Client) -> None:
+    await root.put("colours/a", "red")
+    async with Cache(kv, "colours") as cache:
+        assert cache["colours/a"].text == "red"
+
+
+class Settings(BaseModel):
+    size: int = 4
+
+
+async def use_config(kv: Client, root: Client) -> None:
+    async with HotConfig(kv, "config/app", model=Settings, default=Settings()) as config:
+        version = await ConfigStore(root, "config/app").publish('{"size": 5}', who="root", why="a test")
+        await config.wait_for(lambda _: config.version == version)
+        await root.put("config/app", '{"size": "large"}')
+        await config.wait_refused()
+
+
+async def use_config_editor(kv: Client, root: Client) -> None:
+    store = ConfigStore(kv, "config/edited")
+    first = await store.publish('{"size": 5}', who="ann", why="a test")
+    await store.publish('{"size": 6}', who="ann", why="a test")
+    await store.rollback(first, who="ann", why="a test")
+    assert len(await store.history()) == 3
+
+
+async def use_ratelimiter(kv: Client, root: Client) -> None:
+    async with RateLimiter(kv, "mails", 100) as limiter:
+        await limiter.acquire()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("recipe", "name", "namespace", "use"),
+    [
+        ("topic", "orders", "examples/consumergroup/", use_topic),
+        ("cron", "job", "", use_cron),
+        ("work", "pool", "", use_work),
+        ("service", "payments", "", use_service),
+        ("discovery", "payments", "", use_discovery),
+        ("cache", "colours", "", use_cache),
+        ("config", "config/app", "", use_config),
+        ("config-editor", "config/edited", "", use_config_editor),
+        ("ratelimiter", "mails", "", use_ratelimiter),
+    ],
+)
+async def test_it_runs_with_these_permissions_alone(
+    guarded: NodeProcess,
+    recipe: str,
+    name: str,
+    namespace: str,
+    use: Callable[[Client, Client], Coroutine[None, None, None]],
+) -> None:
+    async with (
+        Client(guarded.endpoint, user="root", password="root") as root,
+        as_user(guarded, permissions.permissions(recipe, name, namespace=namespace)) as kv,
+    ):
+        await use(kv, root)
+
+
+def test_every_recipe_is_tried() -> None:
+    tried = {recipe for recipe, _, _ in EXAMPLES}
+    rest = {"topic", "cron", "work", "service", "discovery", "cache", "config", "config-editor", "ratelimiter"}
+    assert tried | rest == permissions.RECIPES.keys()
+
+
+def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
+    below = permissions.permissions("lock", "jobs/")
+    assert below == (Permission("readwrite", b"jobs/", b"jobs0"),)
+    assert permissions.permissions("counter", "counts/") == (Permission("readwrite", b"counts/", b"counts0"),)
+    assert permissions.permissions("queue", "mail", namespace="shop/")[0].key == b"shop/queues/mail/"
+    with pytest.raises(ValueError, match="none of lock, election"):
+        permissions.permissions("locks", "x")
+
+
+def test_the_reference_names_them() -> None:
+    page = (Path(__file__).parents[3] / "docs/reference/recipes.md").read_text(encoding="utf-8")
+    for recipe, keys in permissions.RECIPES.items():
+        (row,) = [line for line in page.splitlines() if line.startswith(f"| `{recipe}` |")]
+        assert re.findall(r"`([^`]+?)(?:\.\.)?`", row)[1:] == [key.replace("{}", "<name>") for _, key in keys]

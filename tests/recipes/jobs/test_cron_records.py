@@ -1,0 +1,277 @@
+"""What is stored about a scheduled job: missed runs, outcomes that are hard to record, and deleting it all."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from kvserver.errors import Code
+from recipes import Client, ClientError, Cron, Fire, InUseError, Put, sync
+from recipes.errors import NO_SPACE_TEXT
+from recipes.inventory.cron_jobs import runs
+from recipes.jobs.cron import cron as cron_module
+from recipes.jobs.cron.active_runs import BegunRuns
+from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.program_cron import ProgramCron
+from recipes.jobs.cron.run_report import RunReport
+from tests.recipes.ctl.test_admin import Kvctl, kvctl
+from tests.recipes.jobs.test_cron import Clock, Machines, clock, machines
+from tests.support.waiting import eventually, until
+
+__all__ = ["clock", "kvctl", "machines"]
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+NIGHTLY = "0 3 * * *"
+
+
+def day(number: int, hour: int = 3) -> datetime:
+    return datetime(2026, 1, 1, hour, 0, 1, tzinfo=UTC) + timedelta(days=number - 1)
+
+
+async def states(kv: Client) -> list[tuple[int, str]]:
+    return [(datetime.fromisoformat(run.time).day, run.state) for run in reversed(await runs(kv, "report"))]
+
+
+async def look_once(cron: Cron) -> None:
+    """Let a process start while no time is due."""
+    waiting = asyncio.create_task(cron.next())
+    await eventually(lambda: cron._missed.checked.year > 1970)
+    cron.close()
+    with pytest.raises(StopAsyncIteration):
+        await waiting
+
+
+# missed runs
+
+
+async def test_a_missed_run_is_reported_once_and_can_still_be_made_up_for(
+    kv: Client, clock: Clock, kvctl: Kvctl, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(2, hour=9)
+    for _ in range(2):
+        await look_once(Cron(kv, "report", NIGHTLY))
+    assert caplog.messages == ["job 'report' missed its run at 2026-01-02T03:00:00Z: no process was available in time"]
+    assert "missed" in await kvctl("cron", "report")
+    assert "MISSED" in await kvctl("cron")
+    assert '"missed":1' in (await kvctl("cron", "-w", "json")).replace(" ", "")
+    patient = Cron(kv, "report", NIGHTLY, late=timedelta(hours=12))
+    assert [time.day for time, _ in await patient.history()] == [1]
+    fire = await patient.next(timeout=SECONDS)
+    assert fire.time.day == 2
+    assert await kv.txn(when=[fire.guard()])
+    assert await states(kv) == [(1, ""), (2, "")]
+
+
+async def test_the_times_before_the_one_that_is_made_up_for_were_missed(
+    kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    cron = Cron(kv, "report", NIGHTLY)
+    for number in (1, 2, 5):
+        clock.now = day(number)
+        await cron.next(timeout=SECONDS)
+    assert await states(kv) == [(1, ""), (2, ""), (3, "missed"), (4, "missed"), (5, "")]
+    (message,) = caplog.messages
+    assert "runs from 2026-01-03T03:00:00Z to 2026-01-04T03:00:00Z" in message
+
+
+async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
+    kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock.now = day(1, hour=9)
+    await look_once(Cron(kv, "report", NIGHTLY))
+    busy, other = Cron(kv, "report", NIGHTLY), Cron(kv, "report", NIGHTLY)
+    for number, cron in ((2, busy), (3, other), (4, busy)):
+        clock.now = day(number)
+        await cron.next(timeout=SECONDS)
+    assert (await states(kv), caplog.messages) == ([(2, ""), (3, ""), (4, "")], [])
+
+
+@pytest.mark.parametrize("newcomer_looks", ["during the wait", "just before the skip"])
+async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_it_missed(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, newcomer_looks: str
+) -> None:
+    skip = Cron._skip
+
+    async def find_it_missed() -> None:
+        await look_once(Cron(kv, "report", NIGHTLY))
+        assert (await states(kv))[-1] == (2, "missed")
+
+    async def skip_too_late(*args: object) -> bool:
+        monkeypatch.setattr(Cron, "_skip", skip)
+        await find_it_missed()
+        return await skip(*args)
+
+    async def wait_too_long(*_: object) -> None:
+        clock.now += timedelta(minutes=1)
+        if newcomer_looks == "during the wait":
+            await find_it_missed()
+        else:
+            monkeypatch.setattr(Cron, "_skip", skip_too_late)
+
+    monkeypatch.setattr(BegunRuns, "wait_for_end", wait_too_long)
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    await kv.put("fires.claims/report/2026-01-01T03:00:00Z", "another process")
+    clock.now = day(2)
+    assert await Cron(kv, "report", NIGHTLY)._take(clock.now.replace(second=0), "wait") is None
+    assert await states(kv) == [(1, "running"), (2, "skipped")]
+
+
+async def test_a_job_that_is_always_missed_keeps_a_bounded_history(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cron_module, "HISTORY_FIRES", 12)
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    for number, kept in ((20, [1, *range(11, 21)]), (25, [*range(14, 26)])):
+        clock.now = day(number, hour=9)
+        await look_once(Cron(kv, "report", NIGHTLY))
+        assert [number for number, _ in await states(kv)] == kept
+
+
+# recording the outcome
+
+
+class UnprintableError(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
+
+    __repr__ = __str__
+
+
+@pytest.mark.parametrize("failure", ["unprintable", "unstorable", "too large"])
+async def test_whatever_a_handler_fails_with_is_one_failed_attempt(kv: Client, clock: Clock, failure: str) -> None:
+    clock.now = day(1)
+    cron = Cron(kv, "report", NIGHTLY, retry=True, ttl=600)
+
+    async def report(fire: Fire) -> None:
+        if fire.tries > 1:
+            cron.stop()
+        elif failure == "unprintable":
+            raise UnprintableError
+        else:
+            value = [float("nan")] if failure == "unstorable" else bytes(3 << 20)
+            await kv.txn(when=[fire.guard()], then=[Put("report", value)])
+
+    await asyncio.wait_for(cron.run(report, retry_delay=0), SECONDS)
+    assert await states(kv) == [(1, "ended")]
+
+
+@pytest.mark.parametrize("output", ["x" * 1_700_000, "x" * (3 << 20), "\ud800"], ids=["large", "huge", "no-text"])
+async def test_a_run_whose_report_cannot_be_stored_has_ended(kv: Client, clock: Clock, output: str) -> None:
+    clock.now = day(1)
+    cron = ProgramCron(kv, "report", NIGHTLY, retry=True, ttl=600)
+
+    async def program(held: HeldRun) -> None:
+        held.report = RunReport(held.run.time, 0, output)
+        cron.close()
+
+    await asyncio.wait_for(cron.run_programs(program, overlap="skip", retry_delay=0, drain=SECONDS), SECONDS)
+    assert await states(kv) == [(1, "ended")]
+
+
+async def test_on_a_full_store_a_finished_run_is_not_repeated_and_the_next_waits_for_room(
+    kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    txn, refused = Client.txn, []
+
+    async def full(self: Client, **parts: Any) -> object:
+        if any(isinstance(operation, Put) for operation in parts["then"]):
+            refused.append(machines.clock.now.day)
+            raise ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+        return await txn(self, **parts)
+
+    machines.start(retry=True, retry_delay=0)
+    first = await machines.begins(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "txn", full)
+        first.set_result(None)
+        await machines.show("")
+        machines.clock.now += timedelta(days=1)
+        await eventually(lambda: refused.count(2) > 2)
+    (await machines.begins(2)).set_result(None)
+    await machines.show("", "ended")
+
+
+async def test_a_late_cleanup_spares_the_claim_of_the_next_attempt(kv: Client) -> None:
+    earlier = await kv.put("fires.claims/report/t", "first attempt")
+    await kv.put("fires.claims/report/t", "second attempt")
+    await BegunRuns(kv, "report", "me", 10, retry=False).drop_claim("t", earlier.revision)
+    assert await kv.get("fires.claims/report/t") is not None
+
+
+# deleting
+
+
+async def test_delete_removes_everything_of_a_job_and_nothing_of_its_neighbours(
+    kv: Client, clock: Clock, kvctl: Kvctl
+) -> None:
+    clock.now = day(1)
+    for name in ("report", "report2", "report.old"):
+        with pytest.raises(ConnectionError):
+            async with Cron(kv, name, NIGHTLY, retry=True) as cron:
+                await cron.next(timeout=SECONDS)
+                raise ConnectionError  # leaves a pending retry
+    before = {item.key for item in await kv.range("", prefix=True)}
+    assert await kvctl("cron", "delete", "report") == "job report deleted: 3 keys removed\n"
+    assert {item.key for item in await kv.range("", prefix=True)} == {
+        key for key in before if key.split("/")[1] != "report"
+    }
+    assert json.loads(await kvctl("cron", "delete", "report", "-w", "json")) == {"deleted": 0}
+    assert await Cron(kv, "report2", NIGHTLY).delete() == 3
+    assert "job name 'a/b'" in await kvctl("cron", "delete", "a/b", code=128)
+
+
+async def test_delete_is_refused_while_a_worker_waits(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
+    machines.start()
+    (await machines.begins(1)).set_result(None)
+    await machines.show("ended")
+    await eventually(lambda: kv.range("fires.workers/report/", prefix=True))
+    assert "--force" in await kvctl("cron", "delete", "report", code=1)
+    await machines.stop()
+    await eventually(lambda: no_keys(kv, "fires.workers/"))
+    assert await Cron(kv, "report", NIGHTLY).delete() == 2
+
+
+async def test_a_run_does_not_bring_back_a_job_that_was_deleted_by_force(kv: Client, clock: Clock) -> None:
+    clock.now = day(1)
+    async with Cron(kv, "report", NIGHTLY, retry=True) as cron:
+        fire = await cron.next(timeout=SECONDS)
+        with pytest.raises(InUseError, match="job 'report'"):
+            await cron.delete()
+        assert await cron.delete(force=True) == 4
+        assert not await kv.txn(when=[fire.guard()])
+    assert await no_keys(kv, "")
+
+
+async def no_keys(kv: Client, prefix: str) -> bool:
+    return len(await kv.range(prefix, prefix=True)) == 0
+
+
+# stopping
+
+
+async def test_a_blocking_run_that_outlasts_drain_and_succeeds_is_not_repeated(
+    kv: Client, endpoint: str, namespace: str, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    def work() -> None:
+        with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as client:
+            cron = sync.Cron(client, "report", NIGHTLY, retry=True, ttl=600)
+
+            def report(fire: Fire) -> None:
+                cron.stop()
+                until(lambda: "not finished in time" in caplog.text)
+
+            cron.run(report, drain=0)
+
+    clock.now = day(1)
+    await asyncio.to_thread(work)
+    assert await states(kv) == [(1, "ended")]

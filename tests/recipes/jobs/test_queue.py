@@ -1,0 +1,768 @@
+from __future__ import annotations
+
+import asyncio
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Coroutine, Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pydantic
+import pytest
+
+from recipes import (
+    AcquireTimeoutError,
+    Client,
+    Consumer,
+    Job,
+    NotHeldError,
+    OutcomeUnknownError,
+    Put,
+    Queue,
+    QueueStats,
+    SessionLostError,
+)
+from recipes.client import server_clock
+from recipes.client.channel import Channel
+from recipes.client.idempotent_writes import shielded
+from recipes.jobs.queue import search as queue_search
+from recipes.jobs.queue import store as queue_store
+from recipes.testing import FaultProxy, compact, expire_session
+from tests.recipes.cancellation import ActAt, Moment, at_every_await
+from tests.recipes.conftest import THROUGH_PROXY, Connect
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 30
+
+
+async def keys(kv: Client, part: str = "") -> list[str]:
+    return [item.key for item in await kv.range(f"queues/mail/{part}", prefix=True)]
+
+
+async def in_line(kv: Client, count: int) -> None:
+    """Wait until so many consumers wait in line."""
+    async with asyncio.timeout(SECONDS), kv.watch("queues/mail/waiting/", prefix=True) as events:
+        while len(await keys(kv, "waiting/")) != count:
+            await events.next()
+
+
+class Clock:
+    """The servers' clock as queues see it, set by hand."""
+
+    def __init__(self) -> None:
+        self.now = 1_800_000_000.0
+
+    async def servers_now(self, _: Client) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(queue_store, "servers_now", clock.servers_now)
+    return clock
+
+
+async def test_api_as_printed(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("to ada", priority=10)
+    await queue.put("a reminder", delay=3600)
+    async with queue.consumer(owner="me") as jobs:
+        async for job in jobs:
+            async with job:
+                assert (job.text, job.tries, job.item.priority) == ("to ada", 1, 10)
+                claim = await kv.get(f"queues/mail/claims/{job.id}")
+                assert claim is not None
+                assert claim.text.startswith("me ")
+                assert claim.create_revision == job.fencing_token
+                assert claim.lease_id == job.session.lease_id
+                assert await kv.txn(when=[job.guard()], then=[Put("sent", "1")])
+                assert await queue.stats() == QueueStats(ready=1, delayed=1, claimed=1, dead=0, waiting=0)
+            break
+        assert job.lost.is_set()
+        assert await jobs.try_claim() is None
+    assert [key.split("/")[2] for key in await keys(kv)] == ["delayed"]
+
+
+async def test_order(kv: Client, clock: Clock) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("late", priority=200)
+    await queue.put_many(["first", "second"])
+    await queue.put("due later", delay=2)
+    await queue.put("due", delay=1)
+    await queue.put("urgent", priority=0)
+    await queue.put("third")
+    await queue.put("not due", delay=10, priority=0)
+    clock.now += 5
+    found = []
+    while (item := await queue.pop()) is not None:
+        found.append(item.text)
+    assert found == ["urgent", "due", "due later", "first", "second", "third", "late"]
+
+
+async def test_waits_until_something_is_due(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    async with queue.consumer() as jobs:
+        waiting = asyncio.ensure_future(jobs.claim())
+        await in_line(kv, 1)
+        put_at = time.time()
+        await queue.put("x", delay=0.2)
+        job = await asyncio.wait_for(waiting, SECONDS)
+        assert time.time() >= put_at + 0.2
+        assert await keys(kv, "waiting/") == []
+        await job.nack("not now", delay=0.2)
+        again = await jobs.claim(timeout=SECONDS)
+        assert time.time() >= put_at + 0.4
+        assert (again.id, again.tries, again.item.error) == (job.id, 2, "not now")
+        await again.ack()
+
+
+async def test_delays_go_by_the_servers_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    an_hour_ago = SimpleNamespace(time=lambda: time.time() - 3600)
+    monkeypatch.setattr(server_clock, "time", an_hour_ago)  # this machine's clock
+    monkeypatch.setattr(server_clock, "ANSWER_SECONDS_MAX", SECONDS)
+    queue = Queue(kv, "mail")
+    await queue.put("x", delay=2)
+    (key,) = await keys(kv, "delayed/")
+    assert abs(int(key.split("/")[3]) / 1000 - time.time() - 2) < 600
+    async with queue.consumer() as jobs:
+        await (await jobs.claim(timeout=SECONDS)).ack()
+
+
+async def test_after_each_exception_the_next_try_waits_longer(kv: Client, clock: Clock) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("to ada")
+    async with queue.consumer() as jobs:
+        for tries, pause in enumerate((5, 20, 80, 320), start=1):
+            with pytest.raises(ConnectionError):
+                async with await jobs.claim(timeout=SECONDS) as job:
+                    raise ConnectionError("the mail server is away")
+            assert job.tries == tries
+            clock.now += pause - 0.5
+            assert await jobs.try_claim() is None
+            clock.now += 0.5
+        job = await jobs.claim(timeout=SECONDS)
+        await job.nack()  # at once, unless told otherwise
+    (dead,) = await queue.dead_letters()
+    assert dead.tries == 5
+
+
+async def test_failures_end_in_a_dead_letter(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=3, retry_delay=0)
+    item_id = await queue.put("poison", priority=7)
+    async with queue.consumer() as jobs:
+        for attempt in range(1, 4):
+            job = await jobs.try_claim()
+            assert job is not None
+            assert (job.id, job.tries) == (item_id, attempt)
+            with pytest.raises(ZeroDivisionError):
+                async with job:
+                    raise ZeroDivisionError("no")
+        assert await jobs.try_claim() is None
+        (dead,) = await queue.dead_letters()
+        assert (dead.id, dead.text, dead.priority, dead.tries) == (item_id, "poison", 7, 3)
+        assert dead.error == "ZeroDivisionError: no"
+        await queue.revive(dead)
+        with pytest.raises(NotHeldError, match="no dead letter"):
+            await queue.revive(dead)
+        job = await jobs.try_claim()
+        assert job is not None
+        assert job.tries == 1
+        await job.nack()
+        for _ in range(2):
+            job = await jobs.try_claim()
+            assert job is not None
+            await job.nack("worse")
+    (dead,) = await queue.dead_letters()
+    await queue.discard(dead)
+    assert await keys(kv) == []
+    assert await queue.dead_letters() == []
+
+
+async def test_a_cancelled_body_gives_the_job_back_uncounted(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    await queue.put("x")
+    async with queue.consumer() as jobs:
+        entered = asyncio.Event()
+
+        async def work() -> None:
+            async with await jobs.claim():
+                entered.set()
+                await asyncio.Event().wait()
+
+        task = asyncio.ensure_future(work())
+        await entered.wait()
+        task.cancel()
+        await asyncio.wait({task})
+        assert task.cancelled()
+        job = await jobs.try_claim()
+        assert job is not None
+        assert job.tries == 1
+        await job.ack()
+        with pytest.raises(NotHeldError, match="acknowledged already"):
+            await job.nack()
+
+
+async def test_a_lost_job_is_handed_out_again_and_its_late_ack_refused(kv: Client, connect: Connect) -> None:
+    queue = Queue(kv, "mail", max_tries=2)
+    await queue.put("x")
+    async with queue.consumer() as first, Queue(await connect(), "mail", max_tries=2).consumer() as second:
+        late = await first.claim()
+        waiting = asyncio.ensure_future(second.claim())
+        await in_line(kv, 1)
+        with pytest.raises(SessionLostError, match=r"job .* is no longer held"):
+            async with late:
+                await expire_session(late.session)
+                await asyncio.Event().wait()
+        job = await asyncio.wait_for(waiting, SECONDS)
+        assert (job.id, job.tries) == (late.id, 2)
+        assert not await kv.txn(when=[late.guard()], then=[Put("result", "stale")])
+        with pytest.raises(SessionLostError):
+            await late.ack(then=[Put("result", "stale")])
+        await expire_session(job.session)
+        assert await first.try_claim() is None  # it goes on with a new session, and the item was tried often enough
+        (dead,) = await queue.dead_letters()
+        assert "died or lost their sessions" in dead.error
+        await queue.discard(dead)
+    assert await kv.get("result") is None
+    assert await keys(kv) == []
+
+
+CONSUMER = """
+import asyncio, sys
+from recipes import Client, Queue
+
+async def main(endpoint, namespace):
+    async with Client(endpoint, namespace=namespace, timeout=30) as kv, Queue(kv, "mail").consumer(ttl=2) as jobs:
+        job = await jobs.claim()
+        print(job.id, flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def test_a_killed_consumer_loses_its_job_to_another(kv: Client, endpoint: str, namespace: str) -> None:
+    queue = Queue(kv, "mail")
+    item_id = await queue.put("x")
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", CONSUMER, endpoint, namespace), stdout=subprocess.PIPE
+    )
+    assert process.stdout is not None
+    assert (await process.stdout.readline()).decode().strip() == item_id
+    async with queue.consumer() as jobs:
+        process.kill()
+        await process.wait()
+        job = await jobs.claim(timeout=SECONDS)
+        assert (job.id, job.tries) == (item_id, 2)
+        await job.ack()
+
+
+async def test_ack_writes_the_result_once_though_its_answer_is_lost(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
+    observer = await connect()
+    await Queue(observer, "mail").put("x")
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv,
+        Queue(kv, "mail").consumer(ttl=60) as jobs,
+        observer.watch("result") as results,
+    ):
+        job = await jobs.claim(timeout=SECONDS)
+        proxy.hold_answers()
+        acking = asyncio.ensure_future(job.ack(then=[Put("result", "done")]))
+        written = await results.next(SECONDS)
+        proxy.drop()
+        proxy.restore()
+        assert await asyncio.wait_for(acking, SECONDS) >= written.revision
+        item = await observer.get("result")
+        assert item is not None
+        assert item.version == 1
+    assert await keys(observer) == []
+
+
+async def test_a_claim_whose_answer_is_lost_recognises_itself(endpoint: str, namespace: str, connect: Connect) -> None:
+    observer = await connect()
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv,
+        Queue(kv, "mail").consumer(ttl=60) as jobs,
+    ):
+        waiting = asyncio.ensure_future(jobs.claim())
+        await in_line(observer, 1)
+        original = Channel.unary
+        async with observer.watch("queues/mail/claims/", prefix=True) as claims:
+
+            async def lose(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+                if self is kv._core.channel and b"/claims/" in message and b"tries" in message:
+                    proxy.hold_answers()
+                return await original(self, path, message, *args, **options)
+
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(Channel, "unary", lose)
+                await Queue(observer, "mail").put("x")
+                claim = await claims.next(SECONDS)
+            proxy.drop()
+            proxy.restore()
+        job = await asyncio.wait_for(waiting, SECONDS)
+        assert (job.tries, job.fencing_token) == (1, claim.revision)
+        await job.ack()
+
+
+# waiting
+
+
+@pytest.mark.parametrize("moment", ["early", "late"])
+@pytest.mark.parametrize("waits", [False, True])
+async def test_cancelled_at_every_await_of_claim(kv: Client, connect: Connect, moment: Moment, waits: bool) -> None:
+    observer = await connect()
+    queue = Queue(kv, "mail", max_tries=1)
+    base = set(await kv.leases())
+    async with queue.consumer(ttl=60) as jobs:
+        putting: list[asyncio.Task[None]] = []
+
+        async def put_when_waited_for() -> None:
+            await in_line(observer, 1)
+            await shielded(queue.put("x"))  # when cancelled, it is put or not, and not perhaps later
+
+        def make() -> Coroutine[Any, Any, Job]:
+            return jobs.claim()
+
+        async def prepare() -> None:
+            if waits:
+                putting[:] = [asyncio.ensure_future(put_when_waited_for())]
+            else:
+                await queue.put("x")
+
+        async def check(number: int, outcome: str) -> None:
+            for task in putting:
+                task.cancel()
+                await asyncio.wait({task})
+                assert task.cancelled() or task.exception() is None
+            assert await keys(kv, "claims/") == [], f"await {number}: {outcome}"
+            assert await keys(kv, "waiting/") == [], f"await {number}: {outcome}"
+            assert await queue.dead_letters() == []
+            stats = await queue.stats()
+            assert stats.ready <= 1
+            if stats.ready:  # it can still be had, and was never counted as tried
+                job = await jobs.try_claim()
+                assert job is not None
+                assert job.tries == 1
+                await job.ack()
+            assert await keys(kv) == []
+            assert not kv._core.watches._subscriptions
+            await prepare()
+
+        async def ack(job: Job) -> None:
+            await job.ack()
+
+        await prepare()
+        assert await at_every_await(make, check, moment=moment, unless_done=ack) >= 2
+        for task in putting:
+            task.cancel()
+            await asyncio.wait({task})
+        assert set(await kv.leases()) - base == {jobs._session.lease_id}
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_the_session_expires_at_every_await_of_claim(kv: Client, connect: Connect, waits: bool) -> None:
+    observer = await connect()
+    queue = Queue(observer, "mail", max_tries=100)
+    async with Queue(kv, "mail", max_tries=100).consumer(ttl=60) as jobs:
+
+        async def expire() -> None:
+            await expire_session(jobs._session)
+
+        async def put_when_waited_for() -> str:
+            if waits:
+                await in_line(observer, 1)
+            return await queue.put("x")
+
+        number, hit = 0, True
+        while hit:
+            number += 1
+            putting = asyncio.ensure_future(put_when_waited_for())
+            if not waits:
+                await putting
+            acting = ActAt(jobs.claim(timeout=SECONDS), number, expire)
+            job = await acting
+            hit = acting.hit
+            if job.lost.is_set():  # it was lost as it was handed out: it comes again
+                with pytest.raises(SessionLostError):
+                    await job.ack()
+                job = await jobs.claim(timeout=SECONDS)
+            assert job.id == await putting
+            await job.ack()
+            assert await keys(observer) == [], f"await {number}"
+        assert number >= 3
+
+
+async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
+    async with Queue(kv, "mail").consumer() as jobs:
+        with pytest.raises(AcquireTimeoutError, match=r"queue 'mail' had nothing to do in 0.1 s"):
+            await jobs.claim(timeout=0.1)
+        await in_line(kv, 0)
+        assert await keys(kv) == []
+
+
+async def test_fifty_waiting_consumers_cost_few_calls_an_item(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = 0
+    original = Channel.unary
+
+    async def count(self: Channel, *args: Any, **options: Any) -> bytes:
+        nonlocal calls
+        calls += 1
+        return await original(self, *args, **options)
+
+    queue = Queue(kv, "mail")
+    client = await connect()
+    async with Queue(client, "mail").consumer(ttl=60) as jobs:
+        waiting = [asyncio.ensure_future(jobs.claim()) for _ in range(50)]
+        await in_line(kv, 50)
+        monkeypatch.setattr(Channel, "unary", count)
+        for _ in range(20):
+            done = len([task for task in waiting if task.done()])
+            await queue.put("x")
+            await asyncio.wait([task for task in waiting if not task.done()], return_when=asyncio.FIRST_COMPLETED)
+            assert len([task for task in waiting if task.done()]) == done + 1
+        # Two to put; to look, claim and leave the line; and the next one in line finds that it is first, and looks.
+        # Behind the proxy each watch begins with a look at whether its history is there.
+        assert calls <= 20 * (13 if THROUGH_PROXY else 8), calls
+        for task in waiting:
+            task.cancel()
+        await asyncio.wait(waiting)
+
+
+async def test_compaction_while_disconnected(endpoint: str, namespace: str, connect: Connect) -> None:
+    other = await connect()
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv,
+        Queue(kv, "mail").consumer(ttl=60) as jobs,
+    ):
+        waiting = asyncio.ensure_future(jobs.claim())
+        await in_line(other, 1)
+        proxy.cut()
+        await Queue(other, "mail").put("x")
+        await other.put("something", "else")
+        await compact(other)
+        proxy.restore()
+        job = await asyncio.wait_for(waiting, SECONDS)
+        assert job.text == "x"
+        await job.ack()
+
+
+@pytest.mark.parametrize("delay", [0, 1])
+@pytest.mark.parametrize("meanwhile", ["nothing", "popped", "finished", "failed for good", "never stored"])
+async def test_a_put_in_doubt_can_be_repeated(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, meanwhile: str, delay: float
+) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    stored = meanwhile != "never stored"
+
+    async def lose(*args: Any, **kwargs: Any) -> Any:
+        nonlocal stored
+        if stored:
+            await Client.txn(kv, *args, **kwargs | {"timeout": SECONDS})
+            stored = False
+        raise OutcomeUnknownError(14, "lost")
+
+    with monkeypatch.context() as patch, pytest.raises(OutcomeUnknownError, match="repeat the call") as caught:
+        patch.setattr(kv, "txn", lose)
+        patch.setattr(kv, "range", lambda key, timeout: Client.range(kv, key))  # the deadline is for the losses alone
+        await queue.put("x", priority=7, delay=delay, timeout=0.5)
+    clock.now += delay
+    async with queue.consumer() as jobs:
+        if meanwhile == "popped":
+            assert await queue.pop() is not None
+        elif meanwhile == "finished":
+            await (await jobs.claim(timeout=SECONDS)).ack()
+        elif meanwhile == "failed for good":
+            await (await jobs.claim(timeout=SECONDS)).nack("no")
+    again = await queue.put("x", id=caught.value.id)  # the id knows the rest
+    assert again == caught.value.id
+    left = {"nothing": 1, "never stored": 1}.get(meanwhile, 0)
+    stats = await queue.stats()
+    assert (stats.ready + stats.delayed, stats.dead) == (left, meanwhile == "failed for good")
+    if left:
+        async with queue.consumer() as jobs:
+            job = await jobs.claim(timeout=SECONDS)
+            assert (job.id, job.text, job.item.priority) == (again, "x", 7)
+            await job.ack()
+    assert await queue.put("x", id=caught.value.id) == again  # and once more, long after
+    assert await queue.pop() is None
+
+
+async def test_a_put_in_doubt_whose_history_was_compacted_is_put_again(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = Queue(kv, "mail")
+    item_id = await queue.put("x")
+    assert await queue.pop() is not None
+    await compact(kv)
+    await queue.put("x", id=item_id)
+    assert "the history of item" in caplog.text
+    assert await queue.pop() is not None
+
+
+async def test_an_item_with_a_name_is_there_once(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    for _ in range(2):
+        assert await queue.put("to ada", id="letter 7") == "letter 7"
+        assert await queue.put_many(["a", "b"], id="two") == ["two-00", "two-01"]
+    assert (await queue.stats()).ready == 3
+    async with queue.consumer() as jobs:
+        job = await jobs.claim(timeout=SECONDS)
+        assert (job.id, job.tries) == ("letter 7", 1)
+        await queue.put("to ada", id="letter 7")
+        await job.nack("no")
+        await queue.put("to ada", id="letter 7")
+        stats = await queue.stats()
+        assert (stats.ready, stats.dead) == (2, 1)
+        await queue.discard((await queue.dead_letters())[0])
+    await queue.put("to ada", id="letter 7")
+    assert (await queue.stats()).ready == 3
+    with pytest.raises(ValueError, match="without slashes"):
+        await queue.put("x", id="a/b")
+
+
+@dataclass
+class Letter:
+    to: str
+    copies: int = 1
+
+
+class Parcel(pydantic.BaseModel):
+    to: str
+    grams: int
+
+
+async def test_json_as_instances_of_a_model(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many(['{"to": "ada"}', '{"to": "bob", "grams": 7}'])
+    async with queue.consumer() as jobs:
+        job = await jobs.claim(timeout=SECONDS)
+        letter: Letter = job.json(Letter)
+        assert letter == Letter("ada")
+        assert job.json() == {"to": "ada"}
+        with pytest.raises(ValueError, match="grams"):
+            job.json(Parcel)
+        assert (await jobs.claim(timeout=SECONDS)).item.json(Parcel).grams == 7
+
+
+async def test_models_are_put_as_json(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put(Letter("ada"))
+    await queue.put_many([Parcel(to="bob", grams=7), [1]])
+    async with queue.consumer() as jobs:
+        assert (await jobs.claim()).json(Letter) == Letter("ada")
+        assert (await jobs.claim()).json(Parcel) == Parcel(to="bob", grams=7)
+        assert (await jobs.claim()).json() == [1]
+
+
+@pytest.mark.parametrize("name", [None, "letter"])
+@pytest.mark.parametrize("state", ["ready", "delayed", "released", "to be tried again", "revived"])
+async def test_an_item_that_waits_can_be_cancelled(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, state: str, name: str | None
+) -> None:
+    monkeypatch.setattr(queue_search, "PAGE_KEYS", 2)
+    queue = Queue(kv, "mail", max_tries=1 if state == "revived" else 5)
+    ids = await queue.put_many(["a", "b", "c"], delay=timedelta(hours=state == "delayed"), id=name)
+    if state not in ("ready", "delayed"):
+        async with queue.consumer() as jobs:
+            for job in [await jobs.claim(timeout=SECONDS) for _ in ids]:
+                assert not await queue.cancel(job.id), "a consumer has it"
+                await (job.release() if state == "released" else job.nack(delay=timedelta(hours=1)))
+    if state == "revived":
+        assert not await queue.cancel(ids[0]), "it is a dead letter"
+        await queue.retry()
+    while ids:
+        last = ids.pop()
+        assert await queue.cancel(last)
+        assert not await queue.cancel(last)
+        assert {key.rpartition("/")[2] for key in await keys(kv)} == set(ids)
+
+
+async def test_closing_ends_the_readers(kv: Client) -> None:
+    jobs = await Queue(kv, "mail").consumer().open()
+
+    async def read() -> list[Job]:
+        return [job async for job in jobs]
+
+    readers = [asyncio.ensure_future(read()) for _ in range(3)]
+    await in_line(kv, 3)
+    await jobs.close()
+    assert await asyncio.wait_for(asyncio.gather(*readers), SECONDS) == [[], [], []]
+    assert await keys(kv) == []
+
+
+async def test_names_do_not_touch_those_they_begin_with(kv: Client) -> None:
+    await Queue(kv, "q2").put("x")
+    assert await Queue(kv, "q").pop() is None
+    assert await Queue(kv, "q").stats() == QueueStats(0, 0, 0, 0, 0)
+
+
+async def test_keys_of_others_hurt_nobody(kv: Client) -> None:
+    await kv.put("queues/mail/ready/nonsense", "")
+    queue = Queue(kv, "mail")
+    await queue.put("x")
+    item = await queue.pop()
+    assert item is not None
+    assert item.text == "x"
+
+
+async def test_bad_arguments(kv: Client) -> None:
+    with pytest.raises(ValueError, match="without slashes"):
+        Queue(kv, "a/b")
+    with pytest.raises(ValueError, match="max_tries=0"):
+        Queue(kv, "mail", max_tries=0)
+    queue = Queue(kv, "mail")
+    with pytest.raises(ValueError, match="priority=1000: give a whole number from 0 to 999"):
+        await queue.put("x", priority=1000)
+    with pytest.raises(ValueError, match="delay=-1"):
+        await queue.put("x", delay=-1)
+    with pytest.raises(ValueError, match="1 to 100 items"):
+        await queue.put_many([])
+    with pytest.raises(ValueError, match="1 to 100 items"):
+        await queue.put_many("text")
+    with pytest.raises(ValueError, match="ttl=1"):
+        queue.consumer(ttl=1)
+
+
+# models
+
+
+@dataclass(order=True)
+class Expected:
+    """An item as the model has it; the order is that of the queue."""
+
+    priority: int
+    undelayed: bool
+    position: float
+    id: str
+    tries: int = field(default=0, compare=False)
+
+
+class Model:
+    """What a queue with one consumer at a time should do, said in the simplest way."""
+
+    def __init__(self, clock: Clock, max_tries: int) -> None:
+        self.items: dict[str, Expected] = {}
+        self.claimed: set[str] = set()
+        self.dead: set[str] = set()
+        self._clock = clock
+        self._max_tries = max_tries
+        self._numbers: Iterator[int] = iter(range(1_000_000))
+
+    def put(self, item_id: str, priority: int, delay: float) -> None:
+        position = self._due(delay) if delay else next(self._numbers)
+        self.items[item_id] = Expected(priority, not delay, position, item_id)
+
+    def _due(self, delay: float) -> int:
+        return int((self._clock.now + delay) * 1000)
+
+    def next(self) -> Expected | None:
+        free = [item for item in self.items.values() if item.id not in self.claimed]
+        return min((item for item in free if item.undelayed or item.position <= self._clock.now * 1000), default=None)
+
+    def nack(self, item: Expected, delay: float) -> None:
+        self.claimed.discard(item.id)
+        if item.tries >= self._max_tries:
+            del self.items[item.id]
+            self.dead.add(item.id)
+        elif delay:
+            item.undelayed, item.position = False, self._due(delay)
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_does_what_the_model_does(kv: Client, clock: Clock, seed: int) -> None:
+    rng = random.Random(seed)
+    queue = Queue(kv, "mail", max_tries=3)
+    model = Model(clock, 3)
+    held: list[Job] = []
+    async with queue.consumer(ttl=60) as jobs:
+        for _ in range(150):
+            action = rng.choice(["put", "put", "claim", "claim", "claim", "ack", "nack", "release", "wait"])
+            if action == "put":
+                priority, delay = rng.choice([1, 5, 5]), rng.choice([0, 0, 0, 1, 3])
+                model.put(await queue.put("x", priority=priority, delay=delay), priority, delay)
+            elif action == "wait":
+                clock.now += rng.random() * 2
+            elif action == "claim":
+                expected = model.next()
+                job = await jobs.try_claim()
+                assert (job and job.id) == (expected and expected.id)
+                if job is not None and expected is not None:
+                    expected.tries += 1
+                    model.claimed.add(job.id)
+                    assert job.tries == expected.tries
+                    held.append(job)
+            elif held:
+                job = held.pop(rng.randrange(len(held)))
+                item = model.items[job.id]
+                if action == "ack":
+                    await job.ack()
+                    model.claimed.discard(job.id)
+                    del model.items[job.id]
+                elif action == "nack":
+                    delay = rng.choice([0, 1])
+                    await job.nack(delay=delay)
+                    model.nack(item, delay)
+                else:
+                    await job.release()
+                    item.tries -= 1
+                    model.claimed.discard(job.id)
+        assert {item.id for item in await queue.dead_letters()} == model.dead
+
+
+async def test_each_item_is_finished_once_and_never_claimed_twice_at_a_time(kv: Client, connect: Connect) -> None:
+    rng = random.Random(11)
+    working: dict[str, Job] = {}
+    finished: dict[str, int] = {}
+    expected: set[str] = set()
+
+    async def consume(jobs: Consumer) -> None:
+        async for job in jobs:
+            other = working.get(job.id)
+            if other is None or other.fencing_token < job.fencing_token:
+                working[job.id] = job
+            # The lease of either may have been ended by force before its consumer was told; then the guards count.
+            assert other is None or not await kv.txn(when=[other.guard(), job.guard()]), f"{job} and {other}"
+            action = rng.random()
+            try:
+                if action < 0.6:
+                    await job.ack()
+                    finished[job.id] = finished.get(job.id, 0) + 1
+                elif action < 0.8:
+                    await job.nack("again", delay=rng.choice([0, 0.01]))
+                elif action < 0.9:
+                    await job.release()
+                else:
+                    await expire_session(job.session)
+            except SessionLostError:
+                pass  # another task of this consumer ended their session
+            if working.get(job.id) is job:
+                del working[job.id]
+
+    async def produce(client: Client) -> None:
+        for _ in range(20):
+            expected.update(await Queue(client, "mail").put_many(["x"] * rng.randint(1, 3), priority=rng.randrange(3)))
+
+    consumers = [await Queue(await connect(), "mail", max_tries=1000).consumer(ttl=60).open() for _ in range(4)]
+    tasks = [asyncio.ensure_future(consume(jobs)) for jobs in consumers for _ in range(2)]
+    await asyncio.gather(*[produce(await connect()) for _ in range(3)])
+    await eventually(lambda: expected <= finished.keys() or any(task.done() for task in tasks))
+    for jobs in consumers:
+        await jobs.close()
+    await asyncio.wait_for(asyncio.gather(*tasks), SECONDS)
+    assert finished == dict.fromkeys(expected, 1)
+    assert await keys(kv) == []

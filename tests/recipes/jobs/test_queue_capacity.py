@@ -1,0 +1,91 @@
+"""``max_items``: producers get an error instead of filling the store."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from recipes import Client, Queue, QueueFullError, Work
+from recipes.jobs.queue import capacity
+from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.jobs.test_queue_load import Meter, meter
+from tests.recipes.unreliable import lose_response
+
+__all__ = ["meter"]
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+async def test_unfinished_items_count_and_dead_letters_do_not(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_items=3)
+    await Queue(kv, "mail").put("from a producer without a bound")
+    await queue.put("later", delay=3600)
+    with pytest.raises(QueueFullError, match=r"queue 'mail' is full: 2 items .*max_items=3"):
+        await queue.put_many(["a", "b"])
+    await queue.put("c")
+    async with queue.consumer() as jobs:
+        job = await jobs.claim(timeout=SECONDS)
+        with pytest.raises(QueueFullError):
+            await queue.put("d")
+        await job.reject("no")
+    await queue.put("d")
+    stats = await queue.stats()
+    assert (stats.ready, stats.delayed, stats.dead) == (2, 1, 1)
+
+
+@pytest.mark.parametrize(("most", "batch", "recount"), [(30, 1, 1000), (30, 1, 1), (450, 100, 1000), (450, 7, 1)])
+async def test_concurrent_producers_fill_it_exactly(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, most: int, batch: int, recount: int
+) -> None:
+    monkeypatch.setattr(capacity, "RECOUNT_ITEMS", recount)
+    stored: list[str] = []
+
+    async def produce(count: int) -> None:
+        queue = Queue(kv, "mail", max_items=most)
+        with suppress(QueueFullError):
+            while len(stored) <= most:
+                stored.extend(await queue.put_many(["x"] * count))
+
+    await asyncio.gather(*(produce(count) for count in (1, batch) * 6))
+    assert len(stored) == (await Queue(kv, "mail").stats()).ready == most
+
+
+@pytest.mark.parametrize("most", [None, 1000])
+async def test_producers_do_not_conflict_below_the_limit(kv: Client, meter: Meter, most: int | None) -> None:
+    await asyncio.gather(*(Queue(kv, "mail", max_items=most).put("x") for _ in range(50)))
+    assert meter.requests == 2 * 50
+
+
+async def test_a_repeated_put_is_no_error_in_a_full_queue(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(kv, "mail", max_items=2)
+    await queue.put("x", id="named")
+    lose_response(monkeypatch, b"to ada", lambda deliver: deliver())
+    for item_id in (await queue.put("to ada"), "named"):
+        assert await queue.put("x", id=item_id) == item_id
+    assert (await queue.stats()).ready == 2
+
+
+async def test_a_pool_and_each_inbox_are_bounded(kv: Client) -> None:
+    work = Work(kv, "mail", max_items=1)
+    for worker in (None, "ada"):
+        await work.submit("x", worker=worker)
+        with pytest.raises(QueueFullError):
+            await work.submit("y", worker=worker)
+
+
+async def test_bad_bounds(kv: Client) -> None:
+    with pytest.raises(ValueError, match="max_items=0"):
+        Work(kv, "mail", max_items=0)
+    with pytest.raises(ValueError, match="3 items never fit"):
+        await Queue(kv, "mail", max_items=2).put_many(["x"] * 3)
+
+
+async def test_kvctl_push(endpoint: str, namespace: str) -> None:
+    push = ("queue", "push", "mail", "x", "--namespace", namespace, "--max-items")
+    await asyncio.to_thread(kvctl, endpoint, *push, "1")
+    assert "is full" in (await asyncio.to_thread(kvctl, endpoint, *push, "1", code=75))[1]
+    assert "--max-items=-1" in (await asyncio.to_thread(kvctl, endpoint, *push, "-1", code=128))[1]

@@ -1,0 +1,295 @@
+"""Queues with a backlog and many claims: what an item costs in requests and keys, and that the guarantees hold."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from kvserver.errors import Code
+from kvserver.proto.rpc_pb2 import RangeResponse, TxnResponse
+from recipes import Client, Delete, Job, OutcomeUnknownError, Put, Queue
+from recipes.client.channel import Channel
+from recipes.jobs.queue import candidates as queue_candidates
+from recipes.jobs.queue import scan as queue_head
+from recipes.jobs.queue import worker_loop as _slots
+from recipes.jobs.queue.store import ItemPosition
+from tests.recipes.conftest import Connect
+from tests.support.etcd import GenuineEtcd
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+@pytest.fixture(autouse=True)
+def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What a worker remembers does not age, so that counts do not depend on the machine."""
+    monkeypatch.setattr(queue_candidates, "now", lambda: 1.0)
+    monkeypatch.setattr(_slots, "ACK_WAIT_SECONDS", 3600)
+
+
+@dataclass
+class Meter:
+    """What all clients have asked of the store."""
+
+    requests: int = 0
+    keys: int = 0
+
+    def each(self, items: int) -> tuple[float, float]:
+        """Return the requests and the keys read for each item since the last call."""
+        cost = self.requests / items, self.keys / items
+        self.requests = self.keys = 0
+        return cost
+
+
+def keys_in(answer: TxnResponse) -> int:
+    return sum(len(part.response_range.kvs) + keys_in(part.response_txn) for part in answer.responses)
+
+
+@pytest.fixture
+def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
+    meter, original = Meter(), Channel.unary
+
+    async def count(self: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
+        answer = await original(self, path, *args, **options)
+        meter.requests += 1
+        if path.endswith(b"/Txn"):
+            meter.keys += keys_in(TxnResponse.FromString(answer))
+        elif path.endswith(b"/Range"):
+            meter.keys += len(RangeResponse.FromString(answer).kvs)
+        return answer
+
+    monkeypatch.setattr(Channel, "unary", count)
+    return meter
+
+
+async def fill(queue: Queue, count: int) -> list[str]:
+    ids = []
+    for first in range(0, count, 100):
+        ids += await queue.put_many([str(number) for number in range(first, min(count, first + 100))])
+    return ids
+
+
+@asynccontextmanager
+async def working(
+    queues: Sequence[Queue], handler: Callable[[Job], Awaitable[None]] | None = None, **options: Any
+) -> AsyncIterator[Callable[[int], Awaitable[list[Job]]]]:
+    """Run a worker for each queue; give a function that returns the next jobs that they begin."""
+    begun: asyncio.Queue[Job] = asyncio.Queue()
+
+    async def handle(job: Job) -> None:
+        begun.put_nowait(job)
+        if handler is not None:
+            await handler(job)
+
+    async def following(count: int) -> list[Job]:
+        return [await begun.get() for _ in range(count)]
+
+    async with asyncio.timeout(SECONDS), asyncio.TaskGroup() as group:
+        for queue in queues:
+            group.create_task(queue.run(handle, ttl=SECONDS, **options))
+        yield following
+        for queue in queues:
+            queue.stop()
+
+
+@pytest.mark.parametrize("backlog", [400, 4000])
+@pytest.mark.parametrize(("slots", "requests_max"), [(1, 1.1), (200, 0.15)])
+async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
+    kv: Client, meter: Meter, backlog: int, slots: int, requests_max: float
+) -> None:
+    queue = Queue(kv, f"mail{backlog}x{slots}")
+    ids = await fill(queue, backlog)
+    meter.each(1)
+    async with working([queue], concurrency=slots) as following:
+        assert [job.id for job in await following(300)] == ids[:300]
+        requests, keys = meter.each(300)
+        gc.collect()
+        remembered = sum(
+            type(one) is ItemPosition and one.key.startswith(queue._store.base) for one in gc.get_objects()
+        )
+    assert requests <= requests_max
+    assert keys <= 5
+    assert remembered <= queue_candidates.REMEMBERED_MAX + slots
+
+
+@pytest.mark.parametrize("workers", [8, 80])
+async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, workers: int) -> None:
+    await fill(Queue(kv, "mail"), 1000)
+    async with working([Queue(kv, "mail") for _ in range(workers)]) as following:
+        jobs = await following(300)
+        meter.each(1)
+        jobs += await following(400)
+        requests, keys = meter.each(400)
+    assert requests <= 2
+    assert keys <= 100
+    numbers = [int(job.text) for job in sorted(jobs, key=lambda job: job.fencing_token)]
+    assert len(set(numbers)) == len(numbers)
+    assert max(number - turn for turn, number in enumerate(numbers)) <= queue_candidates.CHOICES + workers
+
+
+@pytest.mark.parametrize(("claims", "consumers"), [(100, 5), (1000, 40)])
+async def test_cost_whatever_the_number_of_claims(kv: Client, meter: Meter, claims: int, consumers: int) -> None:
+    ids = await fill(Queue(kv, "mail"), claims + 200)
+    for first in range(0, claims, 100):
+        await kv.txn(then=[Put(f"queues/mail/claims/{one}", "busy") for one in ids[first : first + 100]])
+    takers = [Queue(kv, "mail").consumer(ttl=SECONDS) for _ in range(consumers)]
+    for turn in range(consumers + 40):
+        if turn == consumers:  # each has listed all claims once
+            meter.each(1)
+        assert (await takers[turn % consumers].claim()).id == ids[claims + turn]
+    requests, keys = meter.each(40)
+    for taker in takers:
+        await taker.close()
+    assert requests <= 3
+    assert keys <= 55
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    for name, small in (("MARKED_CLAIMS_MIN", 3), ("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
+        monkeypatch.setattr(queue_head, name, small)
+    monkeypatch.setattr(queue_head, "RARE_REVISIONS", 32 if seed % 2 else 0)
+    rng = random.Random(seed)
+    store = Queue(kv, "mail")._store
+    heads = [queue_head.Head(store) for _ in range(3)]
+    free: dict[str, str] = {}
+    claimed: dict[str, str] = {}
+    marked = 0
+    for step in range(250):
+        action = rng.choices(["put", "claim", "finish", "lose"], [2, 8, 3, 1])[0]
+        if action == "put":
+            lane = rng.choice([0, 1, 2, 3, 3])
+            new = {
+                store.ready_key(lane, step, one) if lane else store.delayed_key(step, 1, one): one
+                for one in (rng.randbytes(4).hex() for _ in range(rng.randint(1, 10)))
+            }
+            await kv.txn(then=[Put(key, "") for key in new])
+            free |= new
+        elif action == "claim" and free:
+            key = rng.choice(sorted(free)[:2])
+            claimed[key] = free.pop(key)
+            await kv.put(store.claim_key(claimed[key]), "")
+        elif claimed:
+            one = claimed.pop(key := rng.choice(list(claimed)))
+            await kv.txn(then=[Delete(store.claim_key(one)), *([Delete(key)] if action == "finish" else [])])
+            if action != "finish":
+                free[key] = one
+        head = rng.choice(heads)
+        outlook = await head.look(3)
+        found = [place.key for place in outlook.free]
+        assert found == sorted(free)[: max(1, len(found)) if outlook.more else None], step
+        if bookmark := head.to_share():
+            marked += 1
+            await kv.put(store.bookmark_key, bookmark.encode() if marked % 20 else "[nonsense]")
+    assert marked, "bookmarks were shared"
+
+
+async def test_what_is_urgent_or_given_back_goes_before_what_a_worker_remembers(kv: Client, connect: Connect) -> None:
+    queue, producer = Queue(kv, "mail", retry_delay=0), Queue(await connect(), "mail")
+    await fill(queue, 5)
+
+    async def handle(job: Job) -> None:
+        if job.text == "1":
+            await producer.put("urgent", priority=99)
+        elif (job.text, job.tries) == ("2", 1):
+            await job.nack()
+
+    async with working([queue], handle) as following:
+        assert [job.text for job in await following(7)] == ["0", "1", "urgent", "2", "2", "3", "4"]
+
+
+async def test_a_worker_claims_no_more_than_it_has_slots_for(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await fill(queue, 200)
+    claimed = []
+
+    async def handle(job: Job) -> None:
+        claimed.append((await kv.range("queues/mail/claims/", prefix=True, revision=job.fencing_token)).count)
+
+    async with working([queue], handle, concurrency=7) as following:
+        await following(200)
+    assert max(claimed) == 7
+
+
+@pytest.mark.parametrize("arrives", ["at once", "late"])
+async def test_a_round_whose_answer_is_lost(kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    ids = await fill(queue, 9)
+    original = Channel.unary
+    lost: list[Callable[[], Awaitable[bytes]]] = []
+
+    async def lose(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        if not lost and ids[4].encode() in message:
+            lost.append(lambda: original(self, path, message, *args, **options))
+            if arrives == "at once":
+                await lost[0]()
+            raise OutcomeUnknownError(Code.UNAVAILABLE, "lost")
+        if lost and arrives == "late" and b"/delayed/" in message:  # the worker has given it up, and looks anew
+            await lost[0]()
+        return await original(self, path, message, *args, **options)
+
+    monkeypatch.setattr(Channel, "unary", lose)
+    async with working([queue], concurrency=3) as following:
+        assert [(job.id, job.tries) for job in await following(9)] == [(one, 1) for one in ids]
+    assert lost
+    assert not await kv.range("", prefix=True)
+
+
+async def test_a_job_that_was_lost_is_not_acknowledged_with_the_others(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await fill(queue, 3)
+    together = asyncio.Barrier(3)
+
+    async def handle(job: Job) -> None:
+        if job.tries == 1:
+            if job.text == "1":
+                await kv.delete(job.key)
+            await together.wait()
+
+    async with working([queue], handle, concurrency=3) as following:
+        assert [(job.text, job.tries) for job in await following(4)][3] == ("1", 2)
+    assert not await kv.range("", prefix=True)
+
+
+async def test_a_handler_that_hangs_has_failed_and_frees_its_slot(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    await fill(queue, 2)
+
+    async def hang(job: Job) -> None:
+        await asyncio.Event().wait()
+
+    async with working([queue], hang, timeout=timedelta(milliseconds=20)) as following:
+        await following(2)
+    assert [letter.error.partition(":")[0] for letter in await queue.dead_letters()] == ["TimeoutError"] * 2
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("operations", [128, 16])
+async def test_rivals_with_many_slots_keep_to_the_operations_that_etcd_allows(
+    operations: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "recipes")
+    with GenuineEtcd(args=["--unsafe-no-fsync", "--max-txn-ops", str(operations)]) as etcd:
+        async with Client(etcd.endpoint, timeout=SECONDS) as kv:
+            ids = [one for _ in range(40) for one in await Queue(kv, "mail").put_many(["x"] * 16)]
+            async with working([Queue(kv, "mail") for _ in range(4)], slow_to_end, concurrency=150) as following:
+                assert sorted(job.id for job in await following(len(ids))) == sorted(ids)
+            assert not await kv.range("", prefix=True)
+    assert ("too many operations" in caplog.text) == (operations < 128)
+
+
+async def slow_to_end(job: Job) -> None:
+    """Outlast a few rounds, so that claims pile up."""
+    for _ in range(2):
+        await job.session.client.get(job.key)

@@ -1,0 +1,109 @@
+"""Which item is next, and that some idle worker takes it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+import pytest
+
+from recipes import Client, Job, Put, Queue, Session
+from recipes.jobs.queue import delayed_items, idle_consumers
+from tests.recipes.jobs.test_queue import Clock, clock, in_line
+from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
+
+__all__ = ["clock", "meter"]
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+
+
+@pytest.mark.parametrize("slots", [1, 4])
+async def test_one_worker_keeps_the_order_while_items_are_cancelled(kv: Client, slots: int) -> None:
+    queue = Queue(kv, "mail")
+    ids = await fill(queue, 120)
+    order = []
+
+    async def handle(job: Job) -> None:
+        order.append(number := int(job.text))
+        if number == 119:
+            queue.stop()
+        elif number % 2 == 0 and number < 110:
+            await queue.cancel(ids[number + 2 * slots - 1])
+
+    await asyncio.wait_for(queue.run(handle, concurrency=slots), SECONDS)
+    assert order == sorted(order)
+    assert len(order) < 100
+
+
+async def test_priority_holds_among_many_due_items(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delayed_items, "SEGMENT_KEYS", 7)
+    monkeypatch.setattr(delayed_items, "PAGE_KEYS", 20)
+    rng, queue = random.Random(0), Queue(kv, "mail", max_tries=100)
+    waiting: dict[str, tuple[int, float]] = {}
+
+    async def put(count: int, priority: int) -> None:
+        delay = rng.randint(1, 5)
+        for item_id in await queue.put_many(["x"] * count, priority=priority, delay=delay):
+            waiting[item_id] = priority, clock.now + delay
+
+    for _ in range(15):
+        await put(rng.randint(1, 15), rng.choice([0, 100, 500, 500]))
+    clock.now += 4
+    async with queue.consumer(ttl=SECONDS) as jobs:
+        for _ in range(90):
+            job = await jobs.claim(timeout=SECONDS)
+            assert job.id == min((*place, one) for one, place in waiting.items() if place[1] <= clock.now)[2]
+            del waiting[job.id]
+            action = rng.choice(["ack", "ack", "keep", "retry", "put"])
+            if action == "ack":
+                await job.ack()
+            elif action == "retry":
+                await job.nack(delay=1)
+                waiting[job.id] = job.item.priority, clock.now + 1
+            elif action == "put":
+                await put(2, rng.choice([0, 100]))
+                clock.now += 1
+
+
+async def test_an_urgent_item_that_is_written_after_its_due_time(kv: Client, clock: Clock) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many(["newsletter"] * 50, delay=1)
+    clock.now += 3
+    await queue.pop()
+    await kv.put(queue._store.delayed_key(int(clock.now - 1) * 1000, 0, "late"), "alarm")
+    clock.now += 1
+    item = await queue.pop()
+    assert item is not None
+    assert item.text == "alarm"
+
+
+async def test_due_items_of_one_priority_are_scanned_once(kv: Client, clock: Clock, meter: Meter) -> None:
+    queue = Queue(kv, "mail")
+    for _ in range(5):
+        await queue.put_many(["x"] * 100, delay=1)
+    clock.now += 1
+    meter.each(1)
+    async with working([queue]) as following:
+        await following(400)
+        requests, keys = meter.each(400)
+    assert requests <= 1.1
+    assert keys <= 5
+
+
+@pytest.mark.parametrize("api", ["run", "claim"])
+async def test_idle_workers_pass_those_that_do_not_respond(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, api: str
+) -> None:
+    monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.02)
+    queue = Queue(kv, "mail")
+    async with Session(kv, ttl=600) as blocked, Session(kv, ttl=600) as killed:
+        for number, session in enumerate((blocked, blocked, killed)):
+            await kv.txn(then=[Put(f"queues/mail/waiting/{session.lease_id:x}-{number}", "stalled", lease=session)])
+        async with queue.consumer() as jobs, working([queue] if api == "run" else []) as following:
+            taking = asyncio.ensure_future(following(1) if api == "run" else jobs.claim())
+            await in_line(kv, 4)
+            await queue.put("x")
+            await taking
+            assert "stalled" not in [place.text for place in await kv.range("queues/mail/waiting/", prefix=True)]

@@ -1,0 +1,192 @@
+"""Keys without a lease below the name of a lock are data: they neither hold nor wait, and are not read."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import AsyncExitStack
+
+import pytest
+
+from recipes import (
+    Client,
+    DoubleBarrier,
+    Election,
+    Lock,
+    MultiLock,
+    Put,
+    RWLock,
+    Semaphore,
+    Session,
+    sync,
+)
+from recipes.locks.countdown import CROWD
+from recipes.locks.leased_range import leased_keys
+from tests.recipes.lock_costs import Costs
+from tests.recipes.referee import MAKERS
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 30
+TTL = 600
+FOLDERS = ("", "read/", "write/", "permits/", "members/")
+
+
+@pytest.fixture(autouse=True)
+def costs(kv: Client, monkeypatch: pytest.MonkeyPatch) -> Costs:
+    """Also keeps waiters from polling: one that is not woken waits forever."""
+    return Costs(monkeypatch, kv)
+
+
+async def store(kv: Client, *names: str, folders: tuple[str, ...] = FOLDERS) -> None:
+    puts = [Put(f"order/{folder}{name}", "data") for folder in folders for name in names]
+    for start in range(0, len(puts), 100):
+        await kv.txn(then=puts[start : start + 100])
+
+
+@pytest.mark.parametrize("kind", [kind for kind in MAKERS if kind != "read"])
+async def test_waiters_take_turns_among_data(kv: Client, costs: Costs, kind: str) -> None:
+    places = 2 if kind == "semaphore2" else 1
+    entered: list[int] = []
+
+    async def wait(number: int) -> None:
+        async with MAKERS[kind](kv, "order", ttl=TTL):
+            entered.append(number)
+            await store(kv, f"by-{number}")
+
+    async with asyncio.timeout(SECONDS), asyncio.TaskGroup() as tasks, AsyncExitStack() as holders:
+        await store(kv, "0", "status", "ffff-0123456789ab")
+        for _ in range(places):
+            await holders.enter_async_context(MAKERS[kind](kv, "order", ttl=TTL))
+        for number in range(4):
+            if number % 2:
+                await store(kv, f"before-{number}")
+            tasks.create_task(wait(number))
+            await costs.asleep(number + 1)
+        assert not entered
+    assert (entered if places == 1 else sorted(entered)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda kv: Lock(kv, "order"),
+        lambda kv: MultiLock(kv, ["order", "other"]),
+        lambda kv: RWLock(kv, "order").write_lock(),
+        lambda kv: Semaphore(kv, "order", 1),
+    ],
+    ids=["lock", "multilock", "write", "semaphore"],
+)
+async def test_trying_succeeds_exactly_when_it_is_free(kv: Client, make) -> None:
+    await store(kv, "status")
+    first = make(kv)
+    assert await first.try_acquire()
+    await store(kv, "later")
+    assert await make(kv).try_acquire() is None
+    await first.release()
+
+
+async def test_trying_gets_the_last_permit(kv: Client) -> None:
+    await store(kv, "a", "b")
+    async with Semaphore(kv, "order", 2):
+        second = Semaphore(kv, "order", 2)
+        assert await second.try_acquire()
+        await second.release()
+
+
+@pytest.mark.parametrize("kind", ["lock", "election", "write", "read"])
+async def test_a_free_lock_costs_no_more_with_data(kv: Client, costs: Costs, kind: str) -> None:
+    await store(kv, "status")
+    for _ in range(2):  # the first gets the lease
+        costs.requests.clear()
+        async with MAKERS[kind](kv, "order", ttl=TTL):
+            pass
+    assert (costs.requests, costs.keys) == ({"Txn": 1, "DeleteRange": 1}, 0)
+
+
+async def test_a_waiter_reads_a_fraction_of_the_data(kv: Client, costs: Costs) -> None:
+    waiter = Lock(kv, "order", ttl=TTL)
+    await store(kv, *map(str, range(1000)), folders=("",))
+    async with Lock(kv, "order", ttl=TTL):
+        await store(kv, *map(str, range(1000, 2000)), folders=("",))
+        waiting = asyncio.create_task(waiter.acquire(timeout=SECONDS))
+        await costs.asleep(1)
+    await waiting
+    await waiter.release()
+    assert 0 < costs.keys < 100
+
+
+async def test_a_crowd_that_counted_data_gets_its_turns(kv: Client, costs: Costs, monkeypatch) -> None:
+    monkeypatch.setattr("recipes.locks.contender.LOOK_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
+    lock = Lock(kv, "order", ttl=TTL)
+
+    async def wait() -> None:
+        async with lock:
+            pass
+
+    async with asyncio.timeout(SECONDS), asyncio.TaskGroup() as tasks, lock:
+        for number in range(CROWD + 3):
+            if number == CROWD:
+                await store(kv, "status")
+            tasks.create_task(wait())
+            await costs.asleep(number + 1)
+
+
+async def test_data_is_not_reported_as_holder_or_waiter(kv: Client) -> None:
+    await store(kv, "status")
+    lock, table, permits = Lock(kv, "order", owner="ada"), RWLock(kv, "order"), Semaphore(kv, "order", 1)
+    assert (await lock.holder(), await table.holders(), await permits.holders()) == (None, [], [])
+    async with lock as held:
+        await store(kv, "later")
+        assert ((await lock.holder()).key, await lock.waiters()) == (held.key, [])
+
+
+async def test_data_never_leads(kv: Client) -> None:
+    await store(kv, "status")
+    election = Election(kv, "order")
+    leaders = election.observe()
+    assert (await election.leader(), await anext(leaders)) == (None, None)
+    async with election.lead("ada"):
+        assert ((await election.leader()).text, (await anext(leaders)).text) == ("ada", "ada")
+        await store(kv, "later")
+    assert await anext(leaders) is None
+    await leaders.aclose()
+
+
+async def test_data_is_no_member_of_a_double_barrier(kv: Client, costs: Costs) -> None:
+    async def take_part() -> None:
+        async with DoubleBarrier(kv, "order", 2):
+            pass
+
+    async with asyncio.timeout(SECONDS), asyncio.TaskGroup() as tasks:
+        await store(kv, "status")
+        tasks.create_task(take_part())
+        await costs.asleep(1)
+        assert not await kv.range("order/groups/", prefix=True)
+        await store(kv, "later")
+        tasks.create_task(take_part())
+
+
+async def test_a_blocking_lock_skips_data(kv: Client, endpoint: str, namespace: str) -> None:
+    def book_twice() -> None:
+        with sync.Client(endpoint, namespace=namespace) as client:
+            for status in ("paid", "shipped"):
+                with sync.Lock(client, "order", timeout=SECONDS):
+                    client.put("order/status", status)
+
+    await asyncio.to_thread(book_twice)
+    assert (await kv.get("order/status")).text == "shipped"
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_the_search_finds_exactly_the_leased_keys(kv: Client, seed: int) -> None:
+    rng = random.Random(seed)
+    alphabet = rng.choice([b"\0\1\xff", b"0123456789/"]) if seed % 2 else bytes(range(256))
+    keys = sorted({b"order/" + bytes(rng.choices(alphabet, k=rng.randrange(7))) for _ in range(400)})
+    rng.shuffle(keys)
+    leased = {key for key in keys if rng.random() < (0.03, 0.5)[seed // 2]}
+    async with Session(kv, ttl=TTL) as session:
+        puts = [Put(key, "", lease=session if key in leased else None) for key in [*keys, b"order0"]]
+        for start in range(0, len(puts), 100):
+            await kv.txn(then=puts[start : start + 100])
+        assert sorted(item.raw_key for item in await leased_keys(kv, b"order/")) == sorted(leased)

@@ -1,0 +1,64 @@
+"""Nobody writes who does not hold: short forms of the campaigns ``interleavings`` and ``paused``."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from recipes.locks.wait_rules import Exclusive, Obstacle
+from recipes.testing import EmbeddedCluster
+
+# fixtures that users get through the plugin
+from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
+from tests.campaigns.faults.checker import HistoryError
+from tests.recipes import interleavings, paused
+from tests.recipes.referee import in_turn
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("contest", interleavings.CONTESTS)
+async def test_whatever_happens_only_holders_write(endpoint: str, namespace: str, contest: str, seed: int) -> None:
+    referee = await interleavings.contest(endpoint, namespace, contest, seed)
+    assert referee.accepted > 0
+
+
+async def test_only_holders_write_while_the_leader_of_the_cluster_is_lost(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+    referee = await interleavings.contest(
+        kv_cluster.endpoints,
+        "exclusion/",
+        "lock",
+        seed=1,
+        disturb=lambda: interleavings.lose_the_leader(kv_cluster, random.Random(1)),
+    )
+    assert referee.accepted > 0
+
+
+async def test_the_referee_sees_a_lock_that_does_not_wait(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hurry(self: Exclusive, *_: object) -> Obstacle | None:
+        return None
+
+    monkeypatch.setattr(Exclusive, "obstacle", hurry)
+    with pytest.raises(HistoryError, match="stale writes were accepted"):
+        for seed in range(20):
+            await interleavings.contest(endpoint, f"{namespace}{seed}/", "lock", seed)
+
+
+async def test_stopped_holders_are_told_and_their_guarded_writes_refused(endpoint: str, namespace: str) -> None:
+    summary = await paused.campaign(endpoint, namespace, rounds=24, seed=1)
+    summary.check()
+    assert summary.rounds >= 24
+    assert summary.unguarded_stale >= summary.unguarded > 0  # the danger was real
+
+
+async def test_the_referee_knows_whose_turn_it_is() -> None:
+    queue = {"held/x/read/1": 5, "held/x/read/2": 6, "held/x/write/3": 7, "held/x/read/4": 8}
+    assert [in_turn("rwlock", key, queue) for key in queue] == [True, True, False, False]
+    queue = {"held/x/1": 5, "held/x/2": 6, "held/x/3": 7, "held/x/4": 8}
+    assert [in_turn("lock", key, queue) for key in queue] == [True, False, False, False]
+    assert [in_turn("semaphore2", key, queue) for key in queue] == [True, True, False, False]
+    assert not in_turn("lock", "held/x/gone", queue)

@@ -1,0 +1,99 @@
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, Lock, MultiLock, Put, Session, SessionLostError
+from recipes.locks.contender import Contender
+from tests.recipes.conftest import Connect
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 30
+
+
+async def test_holds_all_of_them(kv: Client) -> None:
+    async with MultiLock(kv, ["b", "a"]) as held:
+        assert [lock.key.partition("/")[0] for lock in held] == ["a", "b"]
+        assert len(held) == 2
+        assert await Lock(kv, "a").try_acquire() is None
+        assert await Lock(kv, "b").try_acquire() is None
+        assert held["a"].fencing_token < held["b"].fencing_token
+        assert await kv.txn(when=held.guards(), then=[Put("result", "")])
+    assert not await kv.txn(when=held.guards(), then=[Put("result", "")])
+
+
+async def test_all_or_none(kv: Client) -> None:
+    async with Lock(kv, "b"):
+        assert await MultiLock(kv, ["a", "b", "c"]).try_acquire() is None
+        assert [item.key[0] for item in await kv.range("", prefix=True)] == ["b"]
+
+
+async def test_opposite_orders_do_not_block_each_other(kv: Client, connect: Connect) -> None:
+    inside = 0
+
+    async def work(client: Client, names: list[str]) -> None:
+        nonlocal inside
+        for _ in range(5):
+            async with MultiLock(client, names):
+                inside += 1
+                assert inside == 1
+                await client.get("a round trip")
+                inside -= 1
+
+    async with asyncio.timeout(SECONDS):
+        await asyncio.gather(work(await connect(), ["a", "b"]), work(await connect(), ["b", "a"]))
+
+
+async def test_losing_one_is_losing_all(kv: Client) -> None:
+    with pytest.raises(SessionLostError, match="lock 'b' is no longer held: somebody deleted its key"):
+        async with MultiLock(kv, ["a", "b"]) as held:
+            await kv.delete(held["b"].key)
+            await asyncio.Event().wait()
+    assert not await kv.range("", prefix=True)
+
+
+@pytest.mark.parametrize("told", [True, False])
+async def test_one_that_is_lost_while_it_waits_for_another(
+    kv: Client, told: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The watch of a key may tell of its deletion late: etcd takes up to 100 ms when it has to catch up."""
+    if not told:
+        monkeypatch.setattr(Contender, "_own_key_event", lambda contender, error: None)
+    async with Session(kv, ttl=60) as session:
+        holder = Lock(kv, "b")
+        await holder.acquire()
+        async with kv.watch("b/", prefix=True) as events:
+            acquiring = asyncio.ensure_future(MultiLock(kv, ["a", "b"], session=session).acquire())
+            await events.next(SECONDS)
+        await kv.delete("a/", prefix=True)
+        await holder.release()
+        with pytest.raises(SessionLostError, match="lock 'a' is no longer held"):
+            await asyncio.wait_for(acquiring, SECONDS)
+        assert not await kv.range("", prefix=True)
+
+
+@pytest.mark.parametrize("times", [1, 2, 3, 5])
+async def test_cancelled_midway_it_leaves_nothing_also_when_it_is_cancelled_again(kv: Client, times: int) -> None:
+    async with Session(kv, ttl=60) as session, Lock(kv, "c", session=session) as rival:
+        async with kv.watch("c/", prefix=True) as line, kv.watch("a/", prefix=True, puts=False) as left:
+            acquiring = asyncio.create_task(MultiLock(kv, ["a", "b", "c"], session=session).acquire())
+            await line.next(SECONDS)  # it has the others, and waits
+            for _ in range(times):
+                acquiring.cancel()
+                await asyncio.sleep(0)
+            with pytest.raises(asyncio.CancelledError):
+                await acquiring
+            await left.next(SECONDS)  # the last of them
+        assert [item.key for item in await kv.range("", prefix=True)] == [rival.key]
+    assert not kv._core.watches._subscriptions
+
+
+async def test_names_that_make_no_sense() -> None:
+    client = Client("127.0.0.1:1")
+    for names in ([], ["a", "a"], ["a", ""]):
+        with pytest.raises(ValueError, match="give one or more names"):
+            MultiLock(client, names)
+    with pytest.raises(TypeError, match="give a list of names"):
+        MultiLock(client, "ab")

@@ -1,0 +1,326 @@
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from recipes import Client, Partition, Partitioner, Put, SessionLostError, SizeConflictError
+from recipes.primitives.partitioner.assignor import Assignment, deal
+from recipes.testing import FaultProxy, compact, expire_session
+from tests.recipes.cancellation import Moment, at_every_await
+from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
+
+SECONDS = 30
+NAME = "billing"
+
+
+def member(client: Client, partitions: int = 6, *, ttl: int = 30) -> Partitioner:
+    return Partitioner(client, NAME, partitions, ttl=ttl, settle=0)
+
+
+async def take(partitioner: Partitioner, count: int) -> list[Partition]:
+    return [await partitioner.next(timeout=SECONDS) for _ in range(count)]
+
+
+# dealing
+
+
+@given(
+    st.lists(st.sets(st.sampled_from("abcdefgh"), min_size=1), min_size=1, max_size=8),
+    st.integers(1, 40),
+    st.integers(1, 40),
+)
+def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partitions: int, last: int) -> None:
+    before = Assignment()
+    for number, members in enumerate(steps):
+        count = last if number == len(steps) - 1 else partitions
+        after = deal(before, members, count)
+        sizes = [len(after.members[name]) for name in members]
+        assert set(after.members) == members
+        assert sorted(sum(after.members.values(), ())) == list(range(count))
+        assert max(sizes) - min(sizes) <= 1
+        # No even dealing keeps more: the largest shares go to those who have the most.
+        had = sorted((len([n for n in before.of(name) if n < count]) for name in members), reverse=True)
+        share, larger = divmod(count, len(members))
+        most = sum(min(size, share + (place < larger)) for place, size in enumerate(had))
+        if partitions == count:
+            assert sum(len(after.of(name) & before.of(name)) for name in members) == most
+        assert Assignment.decode(after.encode()) == after
+        assert deal(after, members, count) is after
+        assert after.generation in (before.generation, before.generation + 1)
+        before = after
+
+
+@pytest.mark.parametrize("record", [b"", b"[]", b"{}", b'{"generation": 1, "members": {"a": 3}}'])
+def test_a_record_that_is_none_is_refused(record: bytes) -> None:
+    with pytest.raises(ValueError):
+        Assignment.decode(record)
+
+
+# being a member
+
+
+@pytest.mark.asyncio
+async def test_hand_over_waits_for_the_release(kv: Client, connect: Connect) -> None:
+    async with member(kv) as first:
+        partitions = await take(first, 6)
+        assert [partition.number for partition in sorted(partitions, key=lambda one: one.number)] == list(range(6))
+        assert list(first.owned) == list(range(6))
+        async with member(await connect()) as second:
+            moving = [partition for partition in partitions if partition.number >= 3]
+            for partition in moving:
+                await asyncio.wait_for(partition.revoked.wait(), SECONDS)
+            with pytest.raises(TimeoutError):
+                await second.next(timeout=0.1)
+            assert not any(partition.revoked.is_set() for partition in partitions if partition not in moving)
+            for partition in moving:
+                assert await kv.txn(when=[partition.guard()], then=[Put("offset", "1")])
+                assert await partition.release()
+                moved = await second.next(timeout=SECONDS)
+                assert moved.number == partition.number
+                assert moved.fencing_token > partition.fencing_token
+                assert not await kv.txn(when=[partition.guard()], then=[Put("offset", "stale")])
+            assert list(first.owned) == [0, 1, 2]
+            assert list(second.owned) == [3, 4, 5]
+        assert sorted(partition.number for partition in await take(first, 3)) == [3, 4, 5]
+    assert first.owned == {}
+    assert [item.key for item in await kv.range("partitions/", prefix=True)] == [
+        f"partitions/{NAME}/assignment",
+        f"partitions/{NAME}/count",
+    ]
+
+
+@pytest.mark.asyncio
+async def test_a_lost_session_is_replaced_and_what_was_lost_is_claimed_when_let_go(kv: Client) -> None:
+    async with member(kv, 2) as partitioner:
+        old = await take(partitioner, 2)
+        with pytest.raises(SessionLostError, match="partition 0 of 'billing'"):
+            async with min(old, key=lambda one: one.number):
+                await expire_session(old[0].session)
+                await asyncio.Event().wait()
+        await asyncio.wait_for(asyncio.gather(*(partition.lost.wait() for partition in old)), SECONDS)
+        new = await partitioner.next(timeout=SECONDS)
+        assert new.number == 0
+        with pytest.raises(TimeoutError):  # somebody here may still be working on the other one
+            await partitioner.next(timeout=0.1)
+        assert not await max(old, key=lambda one: one.number).release()
+        assert (await partitioner.next(timeout=SECONDS)).number == 1
+
+
+@pytest.mark.asyncio
+async def test_a_partition_says_why_it_was_lost_also_after_its_release(kv: Client) -> None:
+    async with member(kv, 1) as partitioner:
+        partition = await partitioner.next(timeout=SECONDS)
+        await kv.delete(partition.key)
+        await asyncio.wait_for(partition.lost.wait(), SECONDS)
+        assert not await partition.release()
+        with pytest.raises(SessionLostError, match="somebody deleted its key"):
+            partition.check()
+
+
+@pytest.mark.asyncio
+async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: Connect) -> None:
+    async with member(kv, 2) as first, member(await connect(), 2) as second:
+        running = [asyncio.ensure_future(each.run(until_revoked)) for each in (first, second)]
+        await eventually(lambda: len(first.owned) == len(second.owned) == 1)
+        generation = first.generation
+        await kv.delete(f"partitions/{NAME}/members/{second.member}")
+        await eventually(lambda: first.generation > generation + 1 and len(first.owned) == len(second.owned) == 1)
+        await stop(*running)
+
+
+@pytest.mark.asyncio
+async def test_all_members_have_to_agree_on_the_number(kv: Client) -> None:
+    async with member(kv, 6):
+        with pytest.raises(SizeConflictError, match="group 'billing' of partitions is in use with size 6, not 7"):
+            await member(kv, 7).open()
+    with pytest.raises(ValueError, match="partitions=0"):
+        member(kv, 0)
+    with pytest.raises(ValueError, match="without slashes"):
+        Partitioner(kv, "a/b", 1)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("moment", ["early", "late"])
+async def test_cancelled_at_every_await_of_open(kv: Client, moment: Moment) -> None:
+    base = set(await kv.leases())
+
+    def make() -> Coroutine[Any, Any, Partitioner]:
+        return member(kv).open()
+
+    async def check(number: int, outcome: str) -> None:
+        async with asyncio.timeout(SECONDS):  # a busy machine has the rest undone in the background
+            while kv._core.unfinished:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert set(await kv.leases()) == base, f"await {number}: {outcome}"
+        assert len(await kv.range(f"partitions/{NAME}/members/", prefix=True)) == 0, f"await {number}: {outcome}"
+        assert not kv._core.watches._subscriptions
+
+    async def close(partitioner: Partitioner) -> None:
+        await partitioner.close()
+
+    assert await at_every_await(make, check, moment=moment, unless_done=close) >= 3
+
+
+@pytest.mark.asyncio
+async def test_compaction_while_disconnected(endpoint: str, namespace: str, connect: Connect) -> None:
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace) as kv,
+        member(kv) as first,
+    ):
+        partitions = await take(first, 6)
+        proxy.cut()
+        other = await connect()
+        async with member(other) as second:
+            await compact(other)
+            proxy.restore()
+            for partition in partitions:
+                if partition.number >= 3:
+                    await asyncio.wait_for(partition.revoked.wait(), SECONDS)
+                    await partition.release()
+            await take(second, 3)
+
+
+# running
+
+
+async def until_revoked(partition: Partition) -> None:
+    await partition.revoked.wait()
+
+
+async def stop(*tasks: asyncio.Future[None]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+@pytest.mark.asyncio
+async def test_run_cancels_work_that_does_not_drain(kv: Client, connect: Connect) -> None:
+    cancelled = []
+
+    async def stubborn(partition: Partition) -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.append(partition.number)
+            raise
+
+    async with member(kv, 2) as first:
+        await eventually(lambda: len(first.owned) == 2)
+        running = asyncio.ensure_future(first.run(stubborn, drain=0.01))
+        async with member(await connect(), 2) as second:
+            await take(second, 1)
+            assert len(cancelled) == 1
+            await stop(running)
+            assert len(cancelled) == 2
+
+
+@pytest.mark.asyncio
+async def test_run_raises_what_the_work_raises(kv: Client) -> None:
+    async def fail(partition: Partition) -> None:
+        if partition.number == 1:
+            raise ZeroDivisionError
+        await asyncio.Event().wait()
+
+    async with member(kv, 3) as partitioner:
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.wait_for(partitioner.run(fail), SECONDS)
+
+
+@pytest.mark.asyncio
+async def test_never_two_owners(kv: Client, connect: Connect) -> None:
+    """Members come, go, crash and lose their sessions; every accepted write of a partition is by its newest owner."""
+    rng = random.Random(7)
+    partitions = 5
+    working: dict[int, str] = {}
+    accepted: dict[int, int] = dict.fromkeys(range(partitions), 0)
+    crashed: set[int] = set()
+
+    def worker(partitioner: Partitioner) -> Callable[[Partition], Awaitable[None]]:
+        async def work(partition: Partition) -> None:
+            number = partition.number
+            # A lease ended by force is told late; only then may an old owner still run, and its writes are refused.
+            assert number not in working or crashed, f"partition {number}: {working[number]} and {partitioner.member}"
+            working[number] = partitioner.member
+            try:
+                while not partition.revoked.is_set():
+                    written = await kv.txn(when=[partition.guard()], then=[Put(f"work/{number}", partitioner.member)])
+                    if written:
+                        assert partition.fencing_token >= accepted[number]
+                        accepted[number] = partition.fencing_token
+                    await asyncio.sleep(0.001)
+            finally:
+                if working.get(number) == partitioner.member:
+                    del working[number]
+
+        return work
+
+    def settled() -> bool:
+        sizes = [len(each.owned) for each in members]
+        return sum(sizes) == partitions and max(sizes) - min(sizes) <= 1
+
+    members: dict[Partitioner, asyncio.Future[None]] = {}
+    for step in range(25):
+        action = rng.choice(["join", "join", "leave", "crash" if step > 12 else "leave"])
+        if action == "join" and len(members) < 5:
+            partitioner = await member(await connect(), partitions).open()
+            members[partitioner] = asyncio.ensure_future(partitioner.run(worker(partitioner)))
+        elif action == "leave" and len(members) > 1:
+            partitioner = rng.choice(list(members))
+            running = members.pop(partitioner)
+            await stop(running)
+            await partitioner.close()
+        elif action == "crash" and members:
+            crashed.add(step)
+            await expire_session(rng.choice(list(members))._session)
+        if rng.random() < 0.5:
+            await eventually(settled)
+        for running in members.values():
+            assert not running.done(), running.exception()
+    await eventually(settled)
+    assert all(accepted.values())
+    for partitioner, running in members.items():
+        await stop(running)
+        await partitioner.close()
+
+
+@pytest.mark.asyncio
+async def test_stopping_lets_the_work_under_way_finish(kv: Client) -> None:
+    working = asyncio.Semaphore(0)
+    finished = []
+
+    async def work(partition: Partition) -> None:
+        working.release()
+        await partition.revoked.wait()
+        await kv.put("finished", "")
+        finished.append(partition.number)
+
+    async with member(kv, 3) as partitioner:
+        running = asyncio.ensure_future(partitioner.run(work))
+        for _ in range(3):
+            await asyncio.wait_for(working.acquire(), SECONDS)
+        partitioner.stop()
+        await asyncio.wait_for(running, SECONDS)
+        assert sorted(finished) == [0, 1, 2]
+        assert not partitioner.owned
+
+
+@pytest.mark.asyncio
+async def test_a_timeout_is_the_limit_also_while_servers_are_away(endpoint: str, namespace: str) -> None:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.2) as kv:
+        proxy.cut()
+        with pytest.raises(TimeoutError, match=r"group 'billing' was not joined in 0\.5 s"):
+            await Partitioner(kv, "billing", 2, ttl=60).open(timeout=0.5)
+        joining = asyncio.ensure_future(Partitioner(kv, "billing", 2, ttl=60).open(timeout=SECONDS))
+        await asyncio.wait([joining], timeout=1)  # longer than the client's timeout
+        proxy.restore()
+        partitioner = await joining
+        assert await partitioner.next(timeout=SECONDS)
+        await partitioner.close()

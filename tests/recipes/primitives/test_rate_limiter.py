@@ -1,0 +1,269 @@
+from __future__ import annotations
+
+import asyncio
+import sys
+from itertools import groupby
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from recipes import AcquireTimeoutError, Client, RateLimiter
+from recipes.client.lease_clock import now
+from recipes.primitives.rate_limiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
+from recipes.testing import EmbeddedNode
+from tests.recipes.conftest import Connect
+from tests.recipes.timeouts import short_timeout
+from tests.support.platforms import needs_fork
+from tests.support.waiting import eventually
+
+SECONDS = 30
+LIMIT = 100.0
+
+
+# shares
+
+
+@given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
+def test_shares_sum_up_to_the_limit_and_leave_nobody_without(wishes: list[float]) -> None:
+    named = {str(number): wish for number, wish in enumerate(wishes)}
+    shares = {name: fair_share(LIMIT, named, name) for name in named}
+    assert sum(shares.values()) == pytest.approx(LIMIT)
+    least = RESERVED * LIMIT / len(wishes)
+    for name, wish in named.items():
+        assert shares[name] >= least - 1e-6
+        if shares[name] < wish - 1e-6:  # who gets less than it wants gets as much as anybody
+            assert shares[name] == pytest.approx(max(shares.values()))
+
+
+@given(
+    st.lists(st.tuples(st.floats(0, 1), st.integers(0, 4), st.none() | st.floats(0, LIMIT)), max_size=20),
+    st.lists(st.floats(0, SETTLE_SECONDS * 0.99), min_size=5, max_size=5),
+)
+def test_the_limit_holds_while_shares_change(
+    changes: list[tuple[float, int, float | None]], delays: list[float]
+) -> None:
+    """Each of five processes hears of a change after a delay of its own; one that leaves stops first."""
+    time = 0.0
+    present: dict[str, float] = {}
+    heard: list[tuple[float, int, dict[str, float]]] = []
+    for pause, who, wish in changes:
+        time += pause
+        present = {name: other for name, other in present.items() if name != str(who)}
+        if wish is None:
+            heard.append((time, who, present))
+        else:
+            present[str(who)] = wish
+        heard += [(time + delay, listener, present) for listener, delay in enumerate(delays)]
+    shares = [SettledShare(0.0) for _ in delays]
+    for moment, together in groupby(sorted(heard, key=lambda event: event[:2]), key=lambda event: event[0]):
+        assert sum(share.at(moment) for share in shares) <= LIMIT + 1e-6
+        for _, listener, seen in together:
+            shares[listener].update(moment, fair_share(LIMIT, seen, str(listener)) if str(listener) in seen else 0.0)
+        assert sum(share.at(moment) for share in shares) <= LIMIT + 1e-6
+
+
+@given(st.floats(1, 100), st.lists(st.floats(0, 0.5), min_size=1, max_size=50))
+def test_no_span_has_more_calls_than_rate_and_burst_allow(rate: float, pauses: list[float]) -> None:
+    allowance = Allowance(0.0)
+    allowance.grow(0.0, rate, 3)
+    time, taken = 0.0, 0
+    for pause in pauses:
+        time += pause
+        allowance.grow(time, rate, 3)
+        while allowance.take(1, 3):
+            taken += 1
+        assert taken <= time * rate + 1e-6
+        assert allowance.missing_seconds(1, 3) > 0
+
+
+def test_calls_that_count_for_more_than_a_burst_are_owed() -> None:
+    allowance = Allowance(0.0)
+    allowance.grow(0.0, 10, 2)
+    allowance.grow(1.0, 10, 2)
+    assert allowance.take(12, 2)
+    assert allowance.missing_seconds(1, 2) == pytest.approx(1.1)
+
+
+def test_wishes_change_rarely() -> None:
+    demand = Demand(LIMIT)
+    assert demand.is_idle
+    told = []
+    for second in range(60):
+        if second < 40:
+            demand.ask(11 if second % 2 else 7)
+        demand.second_passed()
+        if not told or told[-1] != demand.wanted:
+            told.append(demand.wanted)
+    assert told == [12.5, 25, 0]
+    assert demand.is_idle
+
+
+# processes
+
+
+@pytest.mark.asyncio
+async def test_several_processes_keep_one_limit(connect: Connect) -> None:
+    limiters = [RateLimiter(await connect(), "api", 100) for _ in range(3)]
+    began = now()
+    calls = 0
+
+    async def work(limiter: RateLimiter) -> None:
+        nonlocal calls
+        while now() < began + 2:
+            await limiter.acquire()
+            calls += 1
+
+    await asyncio.gather(*map(work, limiters))
+    assert 0 < calls <= 100 * (now() - began) + 10 + 3
+    for limiter in limiters:
+        await limiter.close()
+
+
+@pytest.mark.asyncio
+async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Client, connect: Connect) -> None:
+    async def work(limiter: RateLimiter) -> None:
+        while True:
+            await limiter.acquire()
+
+    async with RateLimiter(kv, "api", 1000) as busy, RateLimiter(await connect(), "api", 1000) as idle:
+        first = asyncio.create_task(work(busy))
+        await eventually(lambda: busy.share >= 900)
+        assert busy.share + idle.share <= 1000
+        second = asyncio.create_task(work(idle))
+        await eventually(lambda: idle.share >= 499)
+        assert busy.share == idle.share == 500
+        written = [item.version for item in await kv.range("limits/api/", prefix=True)]
+        assert max(written) <= 3  # though there were hundreds of calls
+        second.cancel()
+        await asyncio.wait({second})
+        await idle.close()
+        await eventually(lambda: busy.share >= 999)
+        first.cancel()
+        await asyncio.wait({first})
+
+
+@pytest.mark.asyncio
+async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
+    async with RateLimiter(kv, "api", 0.01) as limiter:
+        assert not await limiter.try_acquire()
+        with pytest.raises(AcquireTimeoutError, match=r"limit 'api': no call was free in 0.1 s"):
+            await limiter.acquire(timeout=0.1)
+        waiting = asyncio.ensure_future(limiter.acquire())
+        await asyncio.sleep(0)
+    with pytest.raises(RuntimeError, match="closed"):
+        await waiting
+    with pytest.raises(RuntimeError, match="closed"):
+        await limiter.acquire()
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
+    with EmbeddedNode() as node:
+        async with Client(node.endpoint, timeout=SECONDS) as kv:
+            limiter = await RateLimiter(kv, "api", 100, ttl=2).open()
+            await limiter.acquire()
+            node.stop()
+            began = now()
+            for _ in range(300):  # longer than the session lives
+                await limiter.acquire()
+            assert now() - began >= 2.8
+            with short_timeout(kv, 1):
+                await limiter.close()
+
+
+@pytest.mark.asyncio
+async def test_a_limit_outlives_its_client(endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+    kv = Client(endpoint, namespace=namespace, timeout=SECONDS)
+    limiter = RateLimiter(kv, "api", 100, ttl=2)
+    await limiter.acquire()
+    await kv.close()
+    began = now()
+    for _ in range(300):  # longer than the session lives
+        await limiter.acquire()
+    assert now() - began >= 2.8
+    assert "ended with its client" in caplog.text
+    await limiter.close()
+
+
+FORKING = """
+import os, sys, time
+from recipes.sync import Client, RateLimiter
+
+kv = Client(sys.argv[1], namespace=sys.argv[2])
+limiter = RateLimiter(kv, "api", 50)
+limiter.acquire()
+began = time.monotonic()
+children = []
+for _ in range(2):
+    child = os.fork()
+    if not child:
+        while time.monotonic() < began + 3:
+            limiter.acquire()
+            os.write(1, b".")
+        limiter.close()
+        os._exit(0)
+    children.append(child)
+time.sleep(2)
+os.write(1, b"%d" % len(kv.range("limits/api/", prefix=True)))
+for child in children:
+    os.waitpid(child, 0)
+"""
+
+
+@pytest.mark.asyncio
+@needs_fork
+async def test_forked_children_count_as_processes(endpoint: str, namespace: str) -> None:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await asyncio.wait_for(process.communicate(), SECONDS)
+    assert b"3" in output
+    assert 0 < output.count(b".") <= 50 * 3 + 5 + 3
+
+
+@pytest.mark.asyncio
+async def test_bad_arguments(kv: Client) -> None:
+    with pytest.raises(ValueError, match="rate=0"):
+        RateLimiter(kv, "api", 0)
+    with pytest.raises(ValueError, match="limit name 'a/b'"):
+        RateLimiter(kv, "a/b", 1)
+    with pytest.raises(ValueError, match="calls=0"):
+        await RateLimiter(kv, "api", 1).acquire(0)
+
+
+def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
+    settled, allowance = SettledShare(0.0), Allowance(0.0)
+    settled.update(1.0, 2.0)
+    for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
+        allowance.grow(moment, share, 100)
+    assert sum(allowance.take(1, 100) for _ in range(100)) == 6
+
+
+def test_calls_that_were_saved_shrink_with_the_share() -> None:
+    allowance = Allowance(0.0)
+    allowance.grow(0.0, 100, 20)
+    allowance.grow(1.0, 100, 20)
+    allowance.grow(1.0, 25, 5)
+    assert sum(allowance.take(1, 5) for _ in range(20)) == 5
+
+
+@pytest.mark.asyncio
+async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with RateLimiter(kv, "alerts", 0.01) as limiter:
+        await eventually(lambda: limiter._wishes)
+        monkeypatch.setattr("recipes.primitives.rate_limiter.rate_limiter.now", lambda: now() + 101)
+        assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]
+
+
+@pytest.mark.asyncio
+async def test_while_processes_disagree_the_lowest_rate_applies(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    async with RateLimiter(kv, "api", 100) as fast:
+        async with RateLimiter(kv, "api", 2) as slow:
+            await eventually(lambda: (fast.share, slow.share) == pytest.approx((1, 1)))
+        await eventually(lambda: fast.share == pytest.approx(100))
+    assert sorted(caplog.messages) == [
+        "limit 'api' has conflicting rates: 100 per second here, 2 in other processes; using 2",
+        "limit 'api' has conflicting rates: 2 per second here, 100 in other processes; using 2",
+    ]

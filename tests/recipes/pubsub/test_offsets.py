@@ -1,0 +1,302 @@
+"""The books of a consumer group's shard, without a store: order, memory across members, and messages that kill."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import Counter
+
+import pytest
+
+from recipes.pubsub.consumer_group.offsets import FAILING_MAX, LEFT_MAX, SPAN_MAX, Backlog, ShardProgress
+from recipes.pubsub.subscriber import Message
+
+TRIES_MAX = 3
+
+
+def message(offset: int, key: int = 0, place: int = 0) -> Message:
+    return Message("t", f"{key:08x}{offset:016x}-{place:02d}", offset, b"")
+
+
+class Group:
+    """A shard with its messages and its record, and one member at a time."""
+
+    def __init__(self, revisions: list[list[Message]]) -> None:
+        self.revisions = revisions
+        self.record = ShardProgress(0).encode()
+        self.aside: list[str] = []
+        self.revived: list[Message] = []
+        self.join()
+
+    def join(self) -> None:
+        """A new member takes over, whatever became of the last one."""
+        progress = ShardProgress.decode(self.record)
+        self.backlog = Backlog(progress, tries_max=TRIES_MAX)
+        self.backlog.revive(self.revived, are_all=True)
+        self.store()
+        self.backlog.taken_over(self.revisions[-1][0].offset + 1)
+        for messages in self.revisions:
+            if messages[0].offset > progress.offset:
+                self.backlog.read(list(messages))
+
+    def store(self, owner: int = 7) -> None:
+        """Write the record, with what is put aside."""
+        while self.backlog.aside:
+            found = self.backlog.aside.popleft().message
+            self.aside.append(found.id)
+            self.backlog.was_put_aside(found)
+        while self.backlog.ended:
+            ended = self.backlog.ended.popleft()
+            self.revived.remove(ended)
+            self.backlog.forget(ended)
+        self.record = self.backlog.progress(owner).encode()
+        self.backlog.stored()
+
+    def take(self) -> Message | None:
+        """Return the next message, storing what it waits for."""
+        found = self.backlog.take()
+        while found is None and (self.backlog.must_be_stored or self.backlog.suspect is not None):
+            self.backlog.isolate()
+            self.store()
+            found = self.backlog.take()
+        return found
+
+    def old_member(self, handled: list[str], count: int) -> None:
+        """What a member of the first release does: one message after the other, and a record that knows no more."""
+        record = json.loads(self.record)
+        offset, tries = record["offset"], record["tries"]
+        for messages in [one for one in self.revisions if one[0].offset > offset][:count]:
+            for one in messages:
+                handled.append(one.id)
+                tries.pop(one.id, None)
+            offset = messages[0].offset
+        self.record = json.dumps({"offset": offset, "tries": tries}).encode()
+
+
+def test_a_slow_message_holds_up_only_those_with_its_key() -> None:
+    group = Group([[message(offset, key=offset % 3)] for offset in range(1, 10)])
+    slow = group.take()
+    assert slow is not None
+    assert slow.offset == 1
+    others = []
+    while (found := group.take()) is not None:
+        others.append(found.offset)
+        group.backlog.done(found)
+    assert others == [2, 3, 5, 6, 8, 9]
+    group.store(owner=0)
+    group.join()
+    assert [found.offset for found in iter(group.take, None)] == [1]  # 4 and 7 wait behind it
+    assert ShardProgress.decode(group.record).left == [1, 4, 7]
+
+
+def test_messages_published_together_are_remembered_together() -> None:
+    group = Group([[message(5, place=0), message(5, place=1)], [message(9)]])
+    first = group.take()
+    assert first is not None
+    group.backlog.done(first)
+    group.store(owner=0)
+    group.join()
+    assert group.take() == first
+
+
+def test_a_record_of_the_first_release_says_what_it_said() -> None:
+    assert ShardProgress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == ShardProgress(
+        7, [], 7, {"x": 2}, 3, ahead=1
+    )
+    written = json.loads(ShardProgress(7, (9,), 12, {"x": 2}, 3).encode())
+    assert (written["offset"], written["tries"], written["owner"]) == (7, {"x": 2}, 3)
+    for wrong in (b"[]", b"{}", b'{"offset": 1, "tries": {}, "left": "AQ=="}', b'{"offset": 1, "tries": 5}'):
+        with pytest.raises(ValueError):
+            ShardProgress.decode(wrong)
+
+
+@pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
+def test_what_is_left_fits_into_four_kibibytes(spread: int) -> None:
+    rng = random.Random(spread)
+    for _ in range(5):
+        left = sorted(rng.sample(range(8, 8 + spread * LEFT_MAX + 1), LEFT_MAX))
+        progress = ShardProgress(7, left, 8 + spread * LEFT_MAX)
+        assert len(json.loads(progress.encode())["left"]) <= 4096
+        assert ShardProgress.decode(progress.encode()) == progress
+
+
+def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
+    far = Group([[message(1, key=1)], [message(SPAN_MAX, key=2)], [message(SPAN_MAX + 1, key=3)]])
+    oldest = far.take()
+    assert oldest is not None
+    assert far.take() is not None
+    assert far.take() is None
+    far.backlog.done(oldest)
+    assert far.take() is not None
+
+    many = Group([[message(offset, key=offset)] for offset in range(1, LEFT_MAX + 10)])
+    in_hand = list(iter(many.take, None))
+    assert len(in_hand) == LEFT_MAX
+    many.backlog.done(in_hand[500])
+    assert many.take() is not None
+    assert many.take() is None
+
+
+def test_a_shard_does_not_wait_for_a_deleted_message_from_before_a_restore() -> None:
+    old, new = message(5, key=1), message(10**15, key=2)
+    group = Group([[old]])
+    assert group.take() == old
+    group.store(owner=0)
+    group.revisions = [[new]]  # retention has deleted the unfinished message
+    group.join()
+    assert group.take() == new
+    group.store()
+    assert ShardProgress.decode(group.record).left == [new.offset]
+
+
+def test_a_shard_waits_when_everything_fails() -> None:
+    group = Group([[message(offset, key=offset)] for offset in range(1, 1000)])
+    failed = []
+    while (found := group.take()) is not None:
+        assert group.backlog.failed(found, "no answer")
+        failed.append(found)
+    assert len(failed) == FAILING_MAX
+    group.backlog.retry(failed[0])
+    assert group.take() == failed[0]
+
+
+@pytest.mark.parametrize("poisonous", [1, 5, 84])
+@pytest.mark.parametrize("shape", ["one key", "many keys"])
+def test_a_message_that_kills_is_found_among_those_in_hand(poisonous: int, shape: str) -> None:
+    """Handlers take eight at a time, settle them in any order, and die of one message."""
+    rng = random.Random(poisonous)
+    group = Group([[message(offset, key=offset if shape == "many keys" else 0)] for offset in range(1, 200)])
+    handled: Counter[int] = Counter()
+    deaths = 0
+    while True:
+        in_hand = [found for _ in range(8) if (found := group.take()) is not None]
+        if not in_hand:
+            break
+        if any(found.offset == poisonous for found in in_hand):
+            deaths += 1
+            group.join()
+            continue
+        for found in rng.sample(in_hand, len(in_hand)):
+            group.backlog.done(found)
+            handled[found.offset] += 1
+    group.store()
+    assert group.aside == [message(poisonous, key=poisonous if shape == "many keys" else 0).id]
+    assert handled.keys() == set(range(1, 200)) - {poisonous}
+    assert deaths <= TRIES_MAX + 1
+
+
+def test_a_revived_message_comes_once_more_also_to_the_next_member() -> None:
+    group = Group([[message(offset, key=offset)] for offset in range(5, 9)])
+    group.revived.append(message(2, key=2))
+    group.backlog.revive(group.revived, are_all=True)
+    group.join()
+    offsets = []
+    while (found := group.take()) is not None:
+        offsets.append(found.offset)
+        group.backlog.done(found)
+    assert sorted(offsets) == [2, 5, 6, 7, 8]
+    group.store(owner=0)
+    assert not group.revived
+    group.join()
+    assert group.take() is None
+
+
+def test_a_revived_message_that_kills_is_put_aside_again_and_nothing_else_is_suspected() -> None:
+    poison = message(2, key=2)
+    group = Group([[message(offset, key=offset)] for offset in range(5, 50)])
+    group.revived.append(poison)
+    group.join()
+    deaths = 0
+    handled: Counter[int] = Counter()
+    while True:
+        in_hand = [found for _ in range(8) if (found := group.take()) is not None]
+        if not in_hand:
+            break
+        if poison in in_hand:
+            assert in_hand == [poison]
+            deaths += 1
+            group.join()
+            continue
+        for found in in_hand:
+            group.backlog.done(found)
+            handled[found.offset] += 1
+    group.store()
+    assert deaths == TRIES_MAX
+    assert (group.aside, group.revived) == ([poison.id], [])
+    assert handled.keys() == set(range(5, 50))
+
+
+@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.slow
+def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(seed: int) -> None:
+    rng = random.Random(seed)
+    offset = 0
+    revisions = []
+    for _ in range(rng.choice([5, 60, 300])):
+        offset += rng.choice([1, 1, 1, 2, 50, 10_000])
+        key = rng.randrange(10)
+        revisions.append([message(offset, key, place) for place in range(rng.choice([1, 1, 1, 3]))])
+    group = Group(revisions)
+    handled: list[str] = []
+    stored: set[str] = set()
+    since_stored: list[str] = []
+    in_hand: list[Message] = []
+    failing: list[Message] = []
+
+    def join() -> None:
+        group.join()
+        for things in (since_stored, in_hand, failing):
+            things.clear()
+
+    def store(owner: int = 7) -> None:
+        group.store(owner)
+        left = set(ShardProgress.decode(group.record).left)
+        stored.update(one.id for one in (by_id[name] for name in since_stored) if one.offset not in left)
+        since_stored.clear()
+
+    by_id = {one.id: one for messages in revisions for one in messages}
+    with_old_members = rng.random() < 0.3
+    while True:
+        chance = rng.random()
+        if chance < 0.005:
+            join()  # the member died
+        elif chance < 0.01:
+            store(owner=0)
+            join()
+        elif chance < 0.02 and with_old_members:
+            group.old_member(handled, rng.randrange(5))
+            stored.clear()
+            join()
+        elif chance < 0.05:
+            store()
+        elif chance < 0.1 and failing:
+            group.backlog.retry(failing.pop(rng.randrange(len(failing))))
+        elif chance < 0.5 and in_hand:
+            one = in_hand.pop(rng.randrange(len(in_hand)))
+            fate = rng.random()
+            if fate < 0.05:
+                group.backlog.give_back(one)
+            elif fate < 0.1:
+                if group.backlog.failed(one, "an error"):
+                    failing.append(one)
+            else:
+                group.backlog.done(one)
+                handled.append(one.id)
+                since_stored.append(one.id)
+        elif (found := group.backlog.take()) is not None:
+            assert found.id not in stored, "handed out again after it was stored as handled"
+            assert all(found.id[:8] != other.id[:8] for other in in_hand), "two of one key at a time"
+            in_hand.append(found)
+        elif group.backlog.suspect is not None:
+            group.backlog.isolate()
+        elif group.backlog.must_be_stored:
+            store()
+        elif not in_hand and not failing:
+            break
+    store(owner=0)
+    assert set(handled) | set(group.aside) == set(by_id)
+    assert ShardProgress.decode(group.record) == ShardProgress(offset, [], offset)
+    for key in range(10):
+        mine = [name for name in dict.fromkeys(handled) if name.startswith(f"{key:08x}")]
+        first = [name for name in mine if name not in group.aside]
+        assert first == sorted(first, key=lambda name: (by_id[name].offset, name))

@@ -1,0 +1,238 @@
+"""Retention of topics: limits, their cost, shared leases, and the count of messages that consumer groups lose."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, GroupSubscriber, Once, Queue, Resync, Topic
+from recipes._core import expiry
+from recipes.pubsub import retention
+from recipes.pubsub.consumer_group.lost_messages import lost_count
+from recipes.pubsub.retention_policy import RetentionPolicy
+from recipes.pubsub.subscriber import TopicKeys
+from tests.recipes.conftest import Connect
+from tests.recipes.leases import in_use
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+WEEK = 7 * 86_400
+KEYS = TopicKeys("orders")
+
+Leases = Callable[[], Awaitable[set[int]]]
+
+
+@pytest_asyncio.fixture
+async def leases(kv: Client) -> AsyncIterator[Leases]:
+    """Lists the leases that the test made, and revokes them at its end."""
+    before = set(await kv.leases())
+
+    async def made() -> set[int]:
+        return in_use(await kv.leases()) - before
+
+    yield made
+    for lease in await made():
+        await kv.revoke_lease(lease)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Stops the wall clock that picks lease ids at ``clock.now``."""
+    fake = SimpleNamespace(now=time.time(), time=lambda: fake.now)
+    monkeypatch.setattr(expiry, "time", fake)
+    return fake
+
+
+async def lost(kv: Client, group: str) -> int:
+    item = await kv.get(KEYS.lost(group))
+    return 0 if item is None else lost_count(item.value)
+
+
+async def handle(member: GroupSubscriber, count: int) -> None:
+    for _ in range(count):
+        await (await member.next(timeout=SECONDS)).done()
+
+
+async def join_and_leave(kv: Client, group: str, *, shards: int = 3, replay: bool = True) -> None:
+    async with Topic(kv, "orders").consume(group, shards=shards, replay=replay):
+        pass
+
+
+# limits
+
+
+async def test_keep_bytes_bounds_what_all_publishers_store(kv: Client, connect: Connect) -> None:
+    await Topic(kv, "orders").publish_many([b"old" * 1000] * 10)  # by a publisher without the limit
+    topics = [Topic(client, "orders", keep_bytes=20_000) for client in (kv, await connect())]
+    values = [bytes([number]) * (100 + number % 5 * 100) for number in range(150)]
+    offsets = [await topics[number % 2].publish(value) for number, value in enumerate(values)]
+    kept = [message.value for message in await topics[0].messages()]
+    assert kept == values[-len(kept) :]
+    assert 20_000 <= sum(map(len, kept)) <= 24_500  # a segment, and what each publisher has not checked yet
+    async with topics[0].subscribe(after=offsets[0]) as late:
+        assert await late.next(SECONDS) == Resync(offsets[0], offsets[-len(kept) - 1])
+
+
+async def test_a_message_larger_than_keep_bytes_stays_until_the_next(kv: Client) -> None:
+    topic = Topic(kv, "orders", keep_bytes=10)
+    for text in ("a" * 50, "b" * 50):
+        await topic.publish(text)
+        assert [message.text for message in await topic.messages()] == [text]
+    with pytest.raises(ValueError, match="keep_bytes=0"):
+        Topic(kv, "orders", keep_bytes=0)
+
+
+async def test_a_size_index_from_another_store_trims_nothing(kv: Client) -> None:
+    await kv.put(KEYS.policy, RetentionPolicy(segments=((10**12, 500), (10**12 + 1, 500))).encode())
+    topic = Topic(kv, "orders", keep_bytes=100)
+    await topic.publish("x" * 50)
+    assert len(await topic.messages()) == 1
+
+
+async def test_a_full_topic_is_scanned_once_per_tenth_of_its_limit(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 50)
+    topic = Topic(kv, "orders", keep_messages=3000)
+    scans, plain_range = [], Client.range
+
+    def counting(client: Client, key: str, **options: Any) -> Any:
+        if key == KEYS.messages and not options.get("count_only"):
+            scans.append(options)
+        return plain_range(client, key, **options)
+
+    monkeypatch.setattr(Client, "range", counting)
+    for _ in range(72):
+        await topic.publish_many(["x"] * 50)
+    assert len(scans) == 2
+    assert (await kv.range(KEYS.messages, prefix=True, count_only=True)).count == 3000
+
+
+async def test_concurrent_trims_delete_each_message_once(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "TRIM_KEYS", 3)
+    monkeypatch.setattr(retention, "SCAN_KEYS", 10)
+    topic = Topic(kv, "orders")
+    await join_and_leave(kv, "billing")
+    for number in range(20):
+        await topic.publish_many([f"{number}a", f"{number}b"])
+    assert await topic.trim(through=0) == 0
+    others = [Topic(await connect(), "orders") for _ in range(3)]
+    assert sum(await asyncio.gather(*(one.trim(keep=3) for one in others))) == 36
+    assert [message.text for message in await topic.messages()] == ["18a", "18b", "19a", "19b"]
+    assert await lost(kv, "billing") == 36
+
+
+# leases
+
+
+@pytest.mark.usefixtures("clock")
+async def test_objects_and_clients_share_a_topics_lease(kv: Client, connect: Connect, leases: Leases) -> None:
+    clients = [kv, *[await connect() for _ in range(3)]]
+    await asyncio.gather(*(Topic(client, "orders", keep_seconds=WEEK).publish("x") for client in clients * 5))
+    (lease,) = await leases()
+    assert WEEK < await kv.lease_ttl(lease) <= WEEK * 1.1 + 1
+    assert len(await kv.range(KEYS.buckets, prefix=True)) == 3
+    await kv.revoke_lease(lease)
+    offset = await Topic(kv, "orders", keep_seconds=WEEK).publish("after the revocation")
+    assert [message.offset for message in await Topic(kv, "orders").messages()] == [offset]
+
+
+@pytest.mark.usefixtures("clock")
+async def test_all_recipes_with_one_retention_share_a_lease(kv: Client, connect: Connect, leases: Leases) -> None:
+    for number in range(3):
+        client = await connect()
+        async with Once(client, f"import-{number}", keep=WEEK):
+            pass
+        queue, topic = Queue(client, f"mail-{number}", keep=WEEK), Topic(client, f"orders-{number}")
+        await queue.put("x")
+        async with queue.consumer() as jobs:
+            await (await jobs.claim(timeout=SECONDS)).reject()
+        await topic.publish("x")
+        async with topic.consume("billing", shards=1, keep=WEEK) as member:
+            await (await member.next(timeout=SECONDS)).reject()
+    kept = [item for item in await kv.range("", prefix=True) if item.key.endswith("/record") or "dead/" in item.key]
+    assert len(kept) == 9
+    assert len({item.lease_id for item in kept}) == 1
+    assert await kv.lease_ttl(kept[0].lease_id) > WEEK
+
+
+async def test_a_clock_that_is_behind_does_not_shorten_the_retention(
+    kv: Client, connect: Connect, leases: Leases, clock: SimpleNamespace
+) -> None:
+    await Topic(kv, "orders", keep_seconds=WEEK).publish("x")
+    (aged,) = await leases()
+    await kv.revoke_lease(aged)
+    await kv.grant_lease(WEEK - 60, lease_id=aged)  # as it will be when its slot is over
+    await Topic(await connect(), "orders", keep_seconds=WEEK).publish("y")
+    (message,) = await kv.range(KEYS.messages, prefix=True)
+    assert await kv.lease_ttl(message.lease_id) > WEEK
+
+
+# lost messages
+
+
+async def test_each_group_is_charged_for_what_it_had_not_handled(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    await join_and_leave(kv, "absent")
+    for number in range(20):
+        await topic.publish(str(number))
+    await join_and_leave(kv, "new", replay=False)
+    async with topic.consume("steady", shards=4) as member:
+        await handle(member, 20)
+    async with topic.consume("partial", shards=4) as member:
+        await member.next(timeout=SECONDS)  # not handled, unlike later ones
+        await handle(member, 12)
+    await topic.publish_many(["a", "b"])
+    await topic.publish("kept")
+    await topic.trim(keep=1)
+    assert [await lost(kv, group) for group in ("absent", "new", "steady", "partial")] == [22, 2, 2, 10]
+    async with topic.consume("absent", shards=3) as member:
+        await handle(member, 1)
+    assert await lost(kv, "absent") == 22
+
+
+async def test_messages_that_a_member_still_handles_are_not_lost(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    for number in range(4):
+        await topic.publish(str(number))
+    async with topic.consume("billing", shards=1) as member:
+        deliveries = [await member.next(timeout=SECONDS) for _ in range(4)]
+        await topic.trim(keep=0)
+        assert await lost(kv, "billing") == 4
+        await asyncio.gather(*(delivery.done() for delivery in deliveries[1:]))
+    assert await lost(kv, "billing") == 1
+
+
+async def test_a_negative_count_does_not_hide_a_later_loss(kv: Client) -> None:
+    await join_and_leave(kv, "billing")
+    await kv.put(KEYS.lost("billing"), "-50")
+    topic = Topic(kv, "orders")
+    await topic.publish("x")
+    await topic.trim(keep=0)
+    assert await lost(kv, "billing") == 1
+
+
+@pytest.mark.parametrize("noticed_by", ["publisher", "member"])
+async def test_expired_messages_are_counted(kv: Client, leases: Leases, noticed_by: str) -> None:
+    topic = Topic(kv, "orders", keep_seconds=WEEK)
+    await join_and_leave(kv, "absent")
+    for number in range(7):
+        await topic.publish(str(number))
+    async with topic.consume("steady") as member:
+        await handle(member, 7)
+    for lease in {item.lease_id for item in await kv.range(KEYS.messages, prefix=True)}:
+        await kv.revoke_lease(lease)  # as when it expires
+    if noticed_by == "publisher":
+        await topic.publish("next")
+    else:
+        await Topic(kv, "orders").publish("next")
+        async with topic.consume("absent", shards=3) as member:
+            await handle(member, 1)
+    assert (await lost(kv, "absent"), await lost(kv, "steady")) == (7, 0)

@@ -1,0 +1,99 @@
+"""The import paths and logger names of the releases keep working, wherever the modules are now."""
+
+from __future__ import annotations
+
+import ast
+import logging
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+import recipes
+import recipes.sync
+from kvserver import _moved_modules
+from recipes._base import moved_modules
+from tests.released.checkout import RELEASES, THIRD, checkout
+
+MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
+
+NOT_IMPORTED = ("__main__", "windows", "windows_fs", "_build")
+"""These run a program, or load only on Windows or under setuptools."""
+
+
+def modules(commit: str) -> dict[str, Path]:
+    root = checkout(commit)
+    found = {".".join(path.relative_to(root).with_suffix("").parts): path for path in root.rglob("*.py")}
+    return {
+        name.removesuffix(".__init__"): path
+        for name, path in found.items()
+        if not name.endswith(NOT_IMPORTED) and not name.startswith("recipes.sync.generator")
+    }
+
+
+def test_every_module_of_the_last_release_imports() -> None:
+    assert len([import_module(name) for name in modules(THIRD)]) > 550
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("package", [recipes, recipes.sync], ids=["async", "blocking"])
+def test_exported_names_are_the_same_objects_under_their_released_paths(commit: str, package: object) -> None:
+    tree = ast.parse(modules(commit)[package.__name__].read_text())
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
+    names = [(node.module, alias.name) for node in imports for alias in node.names if alias.name in package.__all__]
+    assert len(names) > 50
+    public = [(module, name) for module, name in names if "._" not in module]
+    assert [
+        pair for pair in public if getattr(import_module(pair[0]), pair[1], None) is not getattr(package, pair[1])
+    ] == []
+
+
+def test_the_table_points_to_files() -> None:
+    assert not set(MOVED.values()) & (set(MOVED) - {"recipes.discovery"})
+    for target in MOVED.values():
+        assert target.endswith(NOT_IMPORTED) or Path(import_module(target).__file__).is_file()
+
+
+def test_every_form_of_import_in_a_fresh_process() -> None:
+    program = """
+import recipes.queue.job
+from recipes.rwlock import *
+from recipes.sync.queue import Queue
+from recipes.sync.client import Client
+from recipes.discovery import Discovery
+from recipes import topic
+assert recipes.queue.job.Job is recipes.Job and recipes.queue.Queue is recipes.Queue
+assert (Queue, Client) == (recipes.sync.Queue, recipes.sync.Client)
+assert (Discovery, RWLock, topic.Topic) == (recipes.Discovery, recipes.RWLock, recipes.Topic)
+assert recipes.semaphore.Semaphore is recipes.Semaphore
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
+
+
+def test_an_unknown_module_is_still_not_found() -> None:
+    with pytest.raises(ModuleNotFoundError):
+        import_module("recipes.lock.nonsense")
+
+
+def test_patching_an_old_path_patches_the_module() -> None:
+    module = import_module("recipes.locks.lock")
+    with mock.patch("recipes.lock.HeldLock") as patched:
+        assert module.HeldLock is patched
+    assert module.HeldLock is recipes.HeldLock
+
+
+def test_a_pickle_with_an_old_path_loads() -> None:
+    assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
+
+
+def test_released_logger_names_are_still_used() -> None:
+    changed = []
+    for name, path in modules(THIRD).items():
+        if name in MOVED and "getLogger(__name__)" in path.read_text():
+            loggers = [one for one in vars(import_module(MOVED[name])).values() if isinstance(one, logging.Logger)]
+            changed += [(name, one.name) for one in loggers if one.name != name]
+    assert changed == []

@@ -1,0 +1,21 @@
+"""A task beside the member does not fail unseen."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvserver.system.background_tasks import begin_duty
+
+
+@pytest.mark.asyncio
+async def test_a_failure_is_logged_and_an_end_or_a_cancellation_is_not(caplog: pytest.LogCaptureFixture) -> None:
+    async def fail() -> None:
+        raise KeyError("a defect")
+
+    tasks = [begin_duty(asyncio.sleep(0), "ends"), begin_duty(asyncio.sleep(60), "waits"), begin_duty(fail(), "works")]
+    tasks[1].cancel()
+    await asyncio.wait(tasks)
+    assert caplog.messages == ["this member no longer works; restart it"]
+    assert "a defect" in caplog.text

@@ -1,0 +1,86 @@
+"""Documents in the encodings that editors and shells write."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+
+import pytest
+
+from kvserver.config import Config
+from kvserver.errors import ConfigError
+from kvserver.system.textfile import decode_text
+
+TEXT = "name: Café Zürich ☂\nsize: 3\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
+def test_every_unicode_encoding_is_read(encoding: str) -> None:
+    assert decode_text(TEXT.encode(encoding)) == TEXT
+
+
+def test_a_big_endian_mark() -> None:
+    assert decode_text(codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be")) == TEXT
+
+
+@pytest.mark.parametrize("data", [b"", b"\xef\xbb\xbf", b"\xff\xfe"])
+def test_an_empty_document_is_empty_text(data: bytes) -> None:
+    assert decode_text(data) == ""
+
+
+def test_one_character_is_no_utf_16() -> None:
+    assert decode_text(b"3") == "3"
+
+
+def test_line_ends_of_old_macintosh_programs() -> None:
+    assert decode_text(b"a = 1\rb = 2\r") == "a = 1\nb = 2\n"
+    assert decode_text(b"a = 1\r\nb = 2\r\n") == "a = 1\r\nb = 2\r\n"
+
+
+@pytest.mark.parametrize(
+    ("encoding", "name", "told"),
+    [
+        ("cp1252", "Café “Zürich”", "perhaps Windows-1252: save it as UTF-8"),
+        ("cp1251", "Магазин", "Windows-1251, GBK or Shift-JIS: save it as UTF-8"),
+        ("gbk", "商店", "Windows-1251, GBK or Shift-JIS: save it as UTF-8"),
+        ("cp932", "テスト", "Windows-1251, GBK or Shift-JIS: save it as UTF-8"),
+    ],
+)
+def test_a_code_page_is_refused_with_its_place_and_what_to_do(encoding: str, name: str, told: str) -> None:
+    with pytest.raises(ValueError, match=f"line 2 is not UTF-8 .*{told}"):
+        decode_text(f"size: 3\nname: {name}\n".encode(encoding))
+
+
+def test_utf_16_that_is_cut_off_is_refused() -> None:
+    with pytest.raises(ValueError, match="begins in UTF-16 and is damaged at byte 4"):
+        decode_text("ab".encode("utf-16")[:5])
+
+
+NODE = "name: first\nsnapshot-count: 5000\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_the_nodes_configuration_file_in_any_of_them(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "node.YAML"
+    path.write_bytes(NODE.encode(encoding))
+    config = Config.load(["--config-file", str(path)], {})
+    assert (config.name, config.snapshot_count) == ("first", 5000)
+
+
+def test_an_empty_configuration_file_means_the_defaults_and_is_told(tmp_path: Path) -> None:
+    path = tmp_path / "node.yaml"
+    for content in (b"", b"\xef\xbb\xbf", b"# nothing yet\n"):
+        path.write_bytes(content)
+        config = Config.load(["--config-file", str(path)], {})
+        assert config.name == "default"
+        assert "node.yaml sets nothing, so all settings have their defaults" in config.notices[1]
+
+
+def test_a_configuration_file_in_a_code_page_or_with_typographic_characters_is_refused(tmp_path: Path) -> None:
+    path = tmp_path / "node.yaml"
+    path.write_bytes("name: Café".encode("cp1252"))
+    with pytest.raises(ConfigError, match=r"--config-file: .*node.yaml: line 1 is not UTF-8"):
+        Config.load(["--config-file", str(path)], {})
+    path.write_text("name: a\nsnapshot-count:\u00a05\n", encoding="utf-8")
+    with pytest.raises(ConfigError, match="line 2 has a no-break space, as copied from a web page: type a plain one"):
+        Config.load(["--config-file", str(path)], {})
