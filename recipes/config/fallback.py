@@ -19,7 +19,8 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.config.binding import Binding, Model, Usable, raw_of
 from recipes.config.document import DocumentFormat, Raw
-from recipes.config.reports import last_good_key, read_last_good
+from recipes.config.keys import last_good_key
+from recipes.config.reports import read_last_good
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError
 

@@ -30,6 +30,7 @@ from recipes.config.document import (
     repeated_fields,
     write_document,
 )
+from recipes.config.keys import HISTORY, STAGED, last_good_key, refusals_prefix, schema_key
 from recipes.config.records import (
     Action,
     ConfigVersion,
@@ -37,8 +38,8 @@ from recipes.config.records import (
     decode_entry,
     decode_staged,
 )
-from recipes.config.reports import ConfigRefusal, last_good_key, read_last_good, read_refusal, refusals_prefix
-from recipes.config.schema import SchemaReport, problems, schema_key, unknown_fields
+from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
+from recipes.config.schema import SchemaReport, problems, unknown_fields
 from recipes.errors import CompactedError, ConfigInvalidError, WaitTimeoutError
 
 logger = logging.getLogger(__name__)
@@ -101,8 +102,8 @@ class ConfigReader:
         self._client = client
         self._format: DocumentFormat | None = None if tree else format or format_of(key)
         self._head = to_bytes(f"{key}/" if tree else key)
-        self._history = f"{key}@history/"
-        self._staged = f"{key}@staged"
+        self._history = key + HISTORY
+        self._staged = key + STAGED
         self._secrets = None if secrets is None else tuple(secrets)
 
     # reading

@@ -45,6 +45,7 @@ from recipes.config.binding import Binding, Model, Usable, raw_of
 from recipes.config.callbacks import Callbacks
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.fallback import newest_valid
+from recipes.config.keys import STAGED
 from recipes.config.records import decode_staged
 from recipes.config.reports import Reports
 from recipes.config.schema import problems
@@ -109,7 +110,7 @@ class Follower(Openable, Generic[Model]):
         self._tasks: list[asyncio.Task[None]] = []
         self._catching_up: asyncio.Task[None] | None = None
         prefix = to_bytes(f"{key}/" if format is None else key)
-        staged = to_bytes(f"{key}@staged")
+        staged = to_bytes(key + STAGED)
         self._prefix = client.namespace + prefix
         self._staged_key = client.namespace + staged
         self._cache = FileCache(cache, self._prefix) if cache is not None else None
@@ -233,7 +234,7 @@ class Follower(Openable, Generic[Model]):
         except (ValueError, TypeError, KeyError, ConfigInvalidError) as error:
             self._refused_release = item.mod_revision
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
-            unchanged = ModRevision(f"{self._key}@staged") == item.mod_revision
+            unchanged = ModRevision(self._key + STAGED) == item.mod_revision
             self._reports.refuse(item.mod_revision, reason, unchanged, None, None)
             message = f"the staged release of {self._key} is invalid: {reason}"
             self._refuse(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))

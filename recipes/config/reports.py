@@ -25,8 +25,9 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import Json, KeyValue
 from recipes.config.document import Raw
+from recipes.config.keys import last_good_key, refusals_prefix, schema_key
 from recipes.config.merging import merged_schema
-from recipes.config.schema import field_paths, schema_key
+from recipes.config.schema import field_paths
 from recipes.errors import ClientError
 
 logger = logging.getLogger(__name__)
@@ -35,16 +36,6 @@ REFUSALS_MAX = 1000
 """Refusals that are kept for a configuration; each new one deletes a few of the oldest beyond."""
 
 _TRIMMED_AT_ONCE = 5
-
-
-def refusals_prefix(key: str) -> str:
-    """Return what the keys of a configuration's refusals begin with; the instance's name and the pid follow."""
-    return f"{key}@refused/"
-
-
-def last_good_key(key: str) -> str:
-    """Return the key of the version that running processes kept. It is deleted together with the refusals."""
-    return f"{refusals_prefix(key)}@last-good"
 
 
 def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:

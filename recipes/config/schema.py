@@ -47,11 +47,6 @@ class SchemaReport:
     repeated_fields: tuple[str, ...] = ()
 
 
-def schema_key(key: str) -> str:
-    """Return the key of a configuration's schema."""
-    return f"{key}@schema"
-
-
 def without_values(schema: Schema, rules: tuple[str, ...] = ("default", "examples")) -> dict[str, Json]:
     """Return a schema without defaults and examples: a default may be a secret out of the program's environment.
 

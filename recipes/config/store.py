@@ -25,6 +25,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document
+from recipes.config.keys import refusals_prefix
 from recipes.config.reader import MARK, ConfigReader, Head
 from recipes.config.records import (
     Action,
@@ -34,7 +35,6 @@ from recipes.config.records import (
     encode_entry,
     encode_staged,
 )
-from recipes.config.reports import refusals_prefix
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import Survey
 from recipes.jobs.cron.missed_runs import MISSED
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 
 PAGES = {
     RecipeKind.SERVICE: "/services",
@@ -172,7 +172,7 @@ def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
             for found in growth.of_dead_messages(topic.namespace, topic.name, group, dead):
                 yield _about(topic, "topic", *found)
         for group, lag in sorted(topic.backlog.lags.items()):
-            shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, f"{topic.name}@{group}")
+            shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
             if shards is None or not shards.parts["claims"]:  # each member is a candidate for its leader
                 seconds = statistics.lag_seconds(topic, group, now)
                 for found in growth.of_memberless_group(topic.namespace, topic.name, group, lag, seconds):

@@ -16,10 +16,11 @@ from recipes.client.client import Client
 from recipes.errors import ClientError
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
-from recipes.inventory.queues import ROOT, QueueCounts, read_counts
-from recipes.jobs.queue.store import id_in
+from recipes.inventory.queues import QueueCounts, read_counts
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, queue_base, segment_end
+from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
 logger = logging.getLogger(__name__)
 
@@ -118,13 +119,13 @@ async def read_pile(client: Client, prefix: str, size: int | None = None) -> Pil
 
 async def queue_backlog(client: Client, name: str) -> Backlog:
     """Return the backlog of a queue."""
-    base = f"{ROOT}{name}/"
+    base = queue_base(name)
     began_ms = int(time.time() * 1000)
     items = await read_counts(client, name)
     backlog = Backlog(not (items.waiting or items.later or items.in_work or items.failed), items)
-    backlog.kept = await read_pile(client, f"{base}dead/", items.failed)
+    backlog.kept = await read_pile(client, base + DEAD, items.failed)
     if items.waiting:
-        claimed = {id_in(claim.key) for claim in await client.range(f"{base}claims/", prefix=True, keys_only=True)}
+        claimed = {id_in(claim.key) for claim in await client.range(base + CLAIMS, prefix=True, keys_only=True)}
         backlog.oldest_ready = await _oldest_ready(client, base, claimed)
         backlog.first_due = await _first_due(client, base, 0, claimed)
     if items.later:
@@ -134,10 +135,10 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
 
 async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> int:
     """Read the head of each priority: its first unclaimed item is its oldest."""
-    start = ready = f"{base}ready/"
+    start = ready = base + READY
     heads: dict[str, int] = {}
     while True:
-        page = await client.range(start, range_end=f"{base}ready0", limit=len(claimed) + 1, keys_only=True)
+        page = await client.range(start, range_end=segment_end(base + READY), limit=len(claimed) + 1, keys_only=True)
         priority = ""
         for item in page:
             priority = item.key.removeprefix(ready).partition("/")[0]
@@ -151,9 +152,9 @@ async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> 
 
 
 async def _first_due(client: Client, base: str, from_ms: int, claimed: Collection[str]) -> float:
-    delayed = f"{base}delayed/"
+    delayed = base + DELAYED
     page = await client.range(
-        f"{delayed}{from_ms:014d}", range_end=f"{base}delayed0", limit=len(claimed) + 1, keys_only=True
+        f"{delayed}{from_ms:014d}", range_end=segment_end(base + DELAYED), limit=len(claimed) + 1, keys_only=True
     )
     dues = (item.key.removeprefix(delayed).partition("/")[0] for item in page if id_in(item.key) not in claimed)
     return next((int(due) / 1000 for due in dues if due.isdecimal()), math.inf)
@@ -161,13 +162,13 @@ async def _first_due(client: Client, base: str, from_ms: int, claimed: Collectio
 
 async def pool_backlog(client: Client, name: str) -> Backlog:
     """Return the results of a pool."""
-    results = await read_pile(client, f"work.results/{name}/")
+    results = await read_pile(client, results_prefix(name))
     return Backlog(not results.size, kept=results)
 
 
 async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardProgress]) -> Backlog:
     """Return the lags and dead letters of a topic's consumer groups, as far as the user may read them."""
-    keys, dead = TopicKeys(name), f"topics.dead/{name}/"
+    keys, dead = TopicKeys(name), f"{DEAD_LETTERS}{name}/"
     backlog = Backlog()
     for shard, lag in (await if_permitted(read_lags(client, keys, shards), {})).items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)

@@ -13,7 +13,15 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
+from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
+from recipes.discovery.keys import SERVICES
 from recipes.inventory.tree import read_level
+from recipes.jobs.cron.keys import RUNS
+from recipes.jobs.once.keys import ONCE
+from recipes.jobs.queue.keys import QUEUES
+from recipes.jobs.work.keys import POOLS
+from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS
+from recipes.pubsub.keys import TOPICS
 
 SEARCH_SECONDS = 0.15
 """How long it is searched."""
@@ -21,9 +29,11 @@ SEARCH_SECONDS = 0.15
 LEVELS_AT_ONCE = 16
 """Folders that are read at the same time, so that it matters less how far away the servers are."""
 
-MARKS = (b"@history/", b"@schema", b"@staged", b"@refused/")
+MARKS = tuple(map(str.encode, (HISTORY, SCHEMA, STAGED, REFUSED)))
 
-OTHERS = (b"services/", b"topics", b"queues/", b"partitions/", b"fires", b"groups/", b"limits/", b"work", b"once/")
+OTHERS = tuple(
+    map(str.encode, (SERVICES, QUEUES, PARTITIONS, GROUPS, RATE_LIMITS, ONCE, TOPICS[:-1], RUNS[:-1], POOLS[:-1]))
+)
 """What other recipes keep: there are no configurations there."""
 
 

@@ -15,7 +15,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from recipes.client.client import Client
 from recipes.inventory.scanning import PAGE_KEYS, KeyScan
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 
 
 class Shard(NamedTuple):

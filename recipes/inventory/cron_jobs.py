@@ -11,6 +11,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.jobs.cron.active_runs import GIVEN_UP, parse_open_run
+from recipes.jobs.cron.keys import LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.missed_runs import is_missed
 from recipes.jobs.cron.run_report import RunReport
 
@@ -65,9 +66,9 @@ async def timetables(client: Client) -> list[Timetable]:
     """Return all jobs."""
     seen = await client.txn(
         then=[
-            Get("fires.last/", prefix=True),
-            Get("fires.open/", prefix=True, keys_only=True),
-            Get("fires.claims/", prefix=True, keys_only=True),
+            Get(LAST_RUN, prefix=True),
+            Get(OPEN_RUNS, prefix=True, keys_only=True),
+            Get(RUN_CLAIMS, prefix=True, keys_only=True),
         ]
     )
     begun, claimed = _runs_by_job(seen.range(1)), _runs_by_job(seen.range(2))
@@ -85,7 +86,7 @@ async def _missed_by_job(client: Client, jobs: list[str]) -> dict[str, int]:
     for start in range(0, len(jobs), _JOBS_PER_READ):
         some = jobs[start : start + _JOBS_PER_READ]
         seen = await client.txn(
-            then=[Get(f"fires/{job}/", prefix=True, descending=True, limit=RECENT_TIMES) for job in some]
+            then=[Get(f"{RUNS}{job}/", prefix=True, descending=True, limit=RECENT_TIMES) for job in some]
         )
         missed |= {job: sum(map(is_missed, seen.range(place))) for place, job in enumerate(some)}
     return missed
@@ -103,9 +104,9 @@ async def runs(client: Client, job: str) -> list[CronRun]:
     """Return the last runs of a job, the newest first."""
     seen = await client.txn(
         then=[
-            Get(f"fires/{job}/", prefix=True, descending=True),
-            Get(f"fires.open/{job}/", prefix=True),
-            Get(f"fires.claims/{job}/", prefix=True),
+            Get(f"{RUNS}{job}/", prefix=True, descending=True),
+            Get(f"{OPEN_RUNS}{job}/", prefix=True),
+            Get(f"{RUN_CLAIMS}{job}/", prefix=True),
         ]
     )
     begun = {_time(item.key): parse_open_run(item) for item in seen.range(1)}

@@ -15,7 +15,10 @@ from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
 from recipes.inventory.topics import read_progress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base
+from recipes.jobs.work.keys import RESULTS, results_prefix
+from recipes.primitives.keys import MEMBERS
+from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 
 ABANDONED_SECONDS = 86_400
 """A consumer group without members counts as abandoned once it is this far behind, or by a thousand messages."""
@@ -31,7 +34,7 @@ class Growth(NamedTuple):
 def of_results(namespace: str, pool: str, results: Pile) -> Iterator[Growth]:
     """Yield a finding if a pool keeps many results forever."""
     if results.is_unbounded:
-        prefix = shlex.quote(f"{namespace}work.results/{pool}/")
+        prefix = shlex.quote(namespace + results_prefix(pool))
         yield Growth(
             f"Pool {_named(namespace, pool)} keeps {results.size:,} results forever",
             f"Give its workers Work(keep=...). To delete the present ones: kvctl del --prefix {prefix}",
@@ -78,7 +81,7 @@ def _command(namespace: str, *words: str) -> str:
 
 async def read_growth(client: Client, kind: RecipeKind, name: str | None = None) -> list[Growth]:
     """Return what grows without bound among the queues, pools or topics of a namespace, or in one of them."""
-    roots = {RecipeKind.QUEUE: "queues/", RecipeKind.POOL: "work.results/", RecipeKind.TOPIC: "topics.groups/"}
+    roots = {RecipeKind.QUEUE: QUEUES, RecipeKind.POOL: RESULTS, RecipeKind.TOPIC: CONSUMER_GROUPS}
     if kind not in roots:
         return []
     namespace = to_text(client.namespace)
@@ -88,17 +91,18 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
             found += await _of_topic(client, namespace, one)
             continue
         if kind is RecipeKind.POOL:
-            found += of_results(namespace, one, await read_pile(client, f"work.results/{one}/"))
-        found += of_dead_items(namespace, one, await read_pile(client, f"queues/{one}/dead/"))
+            found += of_results(namespace, one, await read_pile(client, results_prefix(one)))
+        found += of_dead_items(namespace, one, await read_pile(client, queue_base(one) + DEAD))
     return found
 
 
 async def _of_topic(client: Client, namespace: str, topic: str) -> list[Growth]:
-    shards = await read_progress(client, TopicKeys(topic))
+    keys = TopicKeys(topic)
+    shards = await read_progress(client, keys)
     memberless = {
         group
         for group in {shard.group for shard in shards}
-        if not (await client.range(f"partitions/{topic}@{group}/members/", prefix=True, count_only=True)).count
+        if not (await client.range(keys.partitions(group) + MEMBERS, prefix=True, count_only=True)).count
     }
     counted = await backlog.topic_backlog(
         client, topic, {one: shards[one] for one in shards if one.group in memberless}

@@ -10,6 +10,16 @@ import re
 from enum import Enum
 from typing import NamedTuple
 
+from recipes.config.keys import CONFIG_PATTERN
+from recipes.discovery.keys import SERVICE_PATTERNS, SERVICES
+from recipes.jobs.cron.keys import CRON_PATTERNS
+from recipes.jobs.once.keys import ONCE, ONCE_PATTERNS
+from recipes.jobs.queue.keys import QUEUE_PATTERNS
+from recipes.jobs.work.keys import POOL_PATTERNS
+from recipes.locks.keys import LOCK_PATTERN
+from recipes.primitives.keys import PARTITIONER_PATTERNS
+from recipes.pubsub.keys import TOPIC_PATTERNS
+
 
 class RecipeKind(Enum):
     """What applications keep; the value is what people call one, and several."""
@@ -51,44 +61,34 @@ class KeyRole(NamedTuple):
     rest: str
 
 
-_TIME = r"\d{4}-\d\d-\d\dT[\d:]{8}Z"
-_CONTENDER = r"[0-9a-f]{10,16}(?:-[^/]*)?"
-
 _SHAPES = {
-    "services": (RecipeKind.SERVICE, r"/(?P<instances>[^/]+)"),
-    "queues": (
-        RecipeKind.QUEUE,
-        r"/ready/(?P<ready>\d{3}/\d{16}/[^/]+)|/delayed/(?P<delayed>\d{14}/\d{3}/[^/]+)|/dead/(?P<dead>\d{3}/[^/]+)"
-        rf"|/claims/(?P<claims>[^/]+)|/waiting/(?P<waiting>{_CONTENDER})|/voided/(?P<voided>{_CONTENDER})"
-        r"|/tries/(?P<tries>[^/]+)",
-    ),
-    "work": (RecipeKind.POOL, r"/workers/(?P<workers>[^/]+)"),
-    "work.results": (RecipeKind.POOL, r"/(?P<results>[^/]+)"),
-    "topics": (RecipeKind.TOPIC, r"/(?P<messages>[0-9a-f]{8}.*)"),
-    "topics.floor": (RecipeKind.TOPIC, r"(?P<floor>)"),
-    "topics.groups": (RecipeKind.TOPIC, r"/(?P<shards>[^/]+/shards/\d{1,9})|/(?P<lost>[^/]+)/lost"),
-    "topics.buckets": (RecipeKind.TOPIC, r"/(?P<policy>policy)/live"),
-    "topics.dead": (RecipeKind.TOPIC, r"/(?P<dead>[^/]+/.+)"),
-    "fires": (RecipeKind.TIMETABLE, rf"/(?P<runs>{_TIME})"),
-    "fires.claims": (RecipeKind.TIMETABLE, rf"/(?P<claims>{_TIME})"),
-    "partitions": (RecipeKind.PARTITIONS, rf"/(?P<count>count)|/(?P<claims>(?:leader|claims/\d+)/{_CONTENDER})"),
-    "once": (RecipeKind.ONCE, rf"/(?P<record>record)|/lock/(?P<claims>{_CONTENDER})"),
+    root: (kind, pattern)
+    for kind, patterns in (
+        (RecipeKind.SERVICE, SERVICE_PATTERNS),
+        (RecipeKind.QUEUE, QUEUE_PATTERNS),
+        (RecipeKind.POOL, POOL_PATTERNS),
+        (RecipeKind.TOPIC, TOPIC_PATTERNS),
+        (RecipeKind.TIMETABLE, CRON_PATTERNS),
+        (RecipeKind.PARTITIONS, PARTITIONER_PATTERNS),
+        (RecipeKind.ONCE, ONCE_PATTERNS),
+    )
+    for root, pattern in patterns.items()
 }
 """By root: what follows ``<root>/<name>``. The name of the group that matches is the key's part."""
 
 BULK_PARTS = frozenset({"ready", "delayed", "dead", "tries", "results", "messages"})
 """Parts that can have any number of keys. They are counted instead of listed."""
 
-_ROOT = re.compile(rf"({'|'.join(map(re.escape, _SHAPES))})/")
+_ROOT = re.compile("|".join(map(re.escape, _SHAPES)))
 _BEHIND_ROOT = {
     root: (kind, re.compile(f"({'.+' if kind is RecipeKind.ONCE else '[^/]+'})(?:{shape})", re.ASCII))
     for root, (kind, shape) in _SHAPES.items()
 }
 _BEHIND_ANY_NAME = (
-    (RecipeKind.CONFIGURATION, re.compile(r"@(?:refused/(?P<refused>.+)|(?P<marks>schema|staged|history/[^/]+))\Z")),
-    (RecipeKind.LOCK, re.compile(rf"/(?P<contenders>(?:read/|write/|permits/)?{_CONTENDER})\Z")),
+    (RecipeKind.CONFIGURATION, re.compile(CONFIG_PATTERN)),
+    (RecipeKind.LOCK, re.compile(LOCK_PATTERN)),
 )
-_DEEP_INSTANCE = re.compile(r"(.*?[\W_]|)services/([^/]+)/(.+)")
+_DEEP_INSTANCE = re.compile(rf"(.*?[\W_]|){SERVICES}([^/]+)/(.+)")
 """An instance whose id has slashes. Tried last: locks and namespaces may lie below ``services/`` too."""
 
 
@@ -104,20 +104,20 @@ def role_of(key: str) -> KeyRole | None:
     """
     for root in _ROOT.finditer(key):
         namespace = key[: root.start()]
-        kind, shape = _BEHIND_ROOT[root[1]]
+        kind, shape = _BEHIND_ROOT[root[0]]
         if not namespace[-1:].isalnum() and (found := shape.fullmatch(key, root.end())) and found.lastgroup:
             return KeyRole(kind, namespace, found[1], found.lastgroup, found[found.lastgroup])
     for kind, shape in _BEHIND_ANY_NAME:
         if (found := shape.search(key, 1)) and found.lastgroup:
             return KeyRole(kind, "", key[: found.start()], found.lastgroup, found[found.lastgroup])
-    if "services/" in key and (found := _DEEP_INSTANCE.fullmatch(key)):
+    if SERVICES in key and (found := _DEEP_INSTANCE.fullmatch(key)):
         return KeyRole(RecipeKind.SERVICE, found[1], found[2], "instances", found[3])
     return None
 
 
 def roots_of(kind: RecipeKind) -> list[str]:
     """Return what the keys of a kind begin with, within their namespace."""
-    return [f"{root}/" for root, (its_kind, _) in _SHAPES.items() if its_kind is kind]
+    return [root for root, (its_kind, _) in _SHAPES.items() if its_kind is kind]
 
 
 def bulk_prefix(key: str) -> str | None:
@@ -128,5 +128,5 @@ def bulk_prefix(key: str) -> str | None:
     """
     role = role_of(key)
     if role is not None and role.kind is RecipeKind.ONCE:
-        return f"{role.namespace}once/"
+        return role.namespace + ONCE
     return key.removesuffix(role.rest) if role is not None and role.part in BULK_PARTS else None

@@ -22,7 +22,8 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.types import KeyValue
 from recipes.client.watch import WatchSink, WatchSpec
-from recipes.config.reports import ConfigRefusal, read_refusal, refusals_prefix
+from recipes.config.keys import STAGED, refusals_prefix
+from recipes.config.reports import ConfigRefusal, read_refusal
 from recipes.errors import ClientError, CompactedError
 from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
@@ -321,7 +322,7 @@ def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
 async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     """Return who refuses what a configuration is now; None if nobody does, or if it may not be read."""
     document = await _newest_revision(client, key)
-    staged = await _newest_revision(client, f"{key}@staged")
+    staged = await _newest_revision(client, key + STAGED)
     fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)
     told = [read_refusal(key, item) for item in await _read(client, refusals_prefix(key), prefix=True)]
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))

@@ -8,11 +8,10 @@ from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
+from recipes.primitives.keys import ASSIGNMENT, COUNT, LEADER, MEMBERS, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignment
 
 logger = logging.getLogger(__name__)
-
-ROOT = "partitions/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,14 +37,14 @@ class PartitionGroup:
 
 async def read_group(client: Client, name: str) -> PartitionGroup:
     """Return one group."""
-    base = f"{ROOT}{name}/"
+    base = partitioner_base(name)
     seen = await client.txn(
         then=[
-            Get(f"{base}count"),
-            Get(f"{base}members/", prefix=True, keys_only=True),
-            Get(f"{base}leader/", prefix=True, sort_by="create", limit=1),
-            Get(f"{base}assignment"),
-            Get(f"{base}claims/", prefix=True, sort_by="create"),
+            Get(base + COUNT),
+            Get(base + MEMBERS, prefix=True, keys_only=True),
+            Get(f"{base}{LEADER}/", prefix=True, sort_by="create", limit=1),
+            Get(base + ASSIGNMENT),
+            Get(base + PARTITION_CLAIMS, prefix=True, sort_by="create"),
         ]
     )
     count, leader, dealt = (seen.range(place).first for place in (0, 2, 3))
@@ -57,7 +56,7 @@ async def read_group(client: Client, name: str) -> PartitionGroup:
             logger.warning("%s is left out: %s", dealt.key, error)
     owners: dict[int, str] = {}
     for item in seen.range(4):
-        number = item.key.removeprefix(f"{base}claims/").partition("/")[0]
+        number = item.key.removeprefix(base + PARTITION_CLAIMS).partition("/")[0]
         if number.isdecimal():
             owners.setdefault(int(number), item.value.decode(errors="replace"))
     return PartitionGroup(

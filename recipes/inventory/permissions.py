@@ -8,21 +8,20 @@ from __future__ import annotations
 
 from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
+from recipes.config.keys import REFUSED, SCHEMA, STAGED
+from recipes.discovery.keys import SERVICES
+from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes.jobs.once.keys import ONCE
+from recipes.jobs.queue.keys import queue_base
+from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
+from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
+from recipes.pubsub.keys import TopicKeys
 
 READ: Access = "read"
 ALL: Access = "readwrite"
 
-_TOPIC = tuple(
-    f"topics{part}/{{}}{end}"
-    for part, end in (
-        ("", "/"),
-        (".floor", ""),
-        (".buckets", "/"),
-        (".groups", "/"),
-        (".dead", "/"),
-        (".dead.values", "/"),
-    )
-)
+
+_TOPIC = TopicKeys("{}")
 
 RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "lock": ((ALL, "{}/"),),
@@ -34,20 +33,26 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "latch": ((ALL, "{}/"),),
     "counter": ((ALL, "{}"), (ALL, "{}/")),
     "cache": ((READ, "{}/"),),
-    "once": ((ALL, "once/{}/"),),
+    "once": ((ALL, ONCE + "{}/"),),
     "cron": tuple(
         (ALL, pattern)
-        for pattern in ("fires/{}/", "fires.last/{}", "fires.open/{}/", "fires.claims/{}/", "fires.workers/{}/")
+        for pattern in (RUNS + "{}/", LAST_RUN + "{}", OPEN_RUNS + "{}/", RUN_CLAIMS + "{}/", CRON_WORKERS + "{}/")
     ),
-    "queue": ((ALL, "queues/{}/"),),
-    "work": tuple((ALL, pattern) for pattern in ("queues/{}/", "queues/{}@", "work/{}/", "work.results/{}/")),
-    "topic": (*((ALL, pattern) for pattern in _TOPIC), (ALL, "topics.revived/{}/"), (ALL, "partitions/{}@")),
-    "service": ((ALL, "services/{}/"),),
-    "discovery": ((READ, "services/{}/"),),
-    "group": ((ALL, "groups/{}/"),),
-    "partitioner": ((ALL, "partitions/{}/"),),
-    "ratelimiter": ((ALL, "limits/{}/"),),
-    "config": ((READ, "{}"), (READ, "{}/"), (READ, "{}@staged"), (ALL, "{}@schema"), (ALL, "{}@refused/")),
+    "queue": ((ALL, queue_base("{}")),),
+    "work": tuple(
+        (ALL, pattern) for pattern in (queue_base("{}"), inboxes_range("{}")[0], POOLS + "{}/", results_prefix("{}"))
+    ),
+    "topic": (
+        *((ALL, pattern) for pattern in (_TOPIC.messages, _TOPIC.floor, _TOPIC.buckets, _TOPIC.groups)),
+        *((ALL, pattern) for pattern in _TOPIC.dead_letters()),
+        (ALL, PARTITIONS + _TOPIC.partitioner("")),
+    ),
+    "service": ((ALL, SERVICES + "{}/"),),
+    "discovery": ((READ, SERVICES + "{}/"),),
+    "group": ((ALL, GROUPS + "{}/"),),
+    "partitioner": ((ALL, partitioner_base("{}")),),
+    "ratelimiter": ((ALL, RATE_LIMITS + "{}/"),),
+    "config": ((READ, "{}"), (READ, "{}/"), (READ, "{}" + STAGED), (ALL, "{}" + SCHEMA), (ALL, "{}" + REFUSED)),
     "config-editor": ((ALL, "{}"), (ALL, "{}/"), (ALL, "{}@")),
 }
 """By recipe: how it uses keys, where ``{}`` is the name. A pattern that ends in ``/`` or ``@`` stands for a prefix."""

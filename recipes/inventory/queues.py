@@ -8,11 +8,21 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.inventory.names import PAGE_KEYS, names_below
+from recipes.jobs.queue.keys import (
+    CLAIMS,
+    COUNTED_SEGMENTS,
+    DEAD,
+    DELAYED,
+    QUEUES,
+    READY,
+    TRIES,
+    id_in,
+    queue_base,
+    segment_end,
+)
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue, QueueItem, QueueStats
-from recipes.jobs.queue.store import Tries, id_in
-
-ROOT = "queues/"
-POOL_ROOTS = ("work/", "work.results/")
+from recipes.jobs.queue.store import Tries
+from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
 
 CLAIMS_MAX = 100
 """Claims read at once."""
@@ -62,10 +72,13 @@ class QueueCounts:
 
 async def read_counts(client: Client, queue: str) -> QueueCounts:
     """Return how many items of a queue are where."""
-    base = f"{ROOT}{queue}/"
-    parts = ("ready/", "delayed/", "claims/", "dead/", "waiting/")
-    reads = [Get(base + part, prefix=True, count_only=True) for part in parts]
-    reads.append(Get(f"{base}delayed/{int(time.time() * 1000) + 1:014d}", range_end=f"{base}delayed0", count_only=True))
+    base = queue_base(queue)
+    reads = [Get(base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS]
+    reads.append(
+        Get(
+            f"{base}{DELAYED}{int(time.time() * 1000) + 1:014d}", range_end=segment_end(base + DELAYED), count_only=True
+        )
+    )
     result = await client.txn(then=reads)
     ready, delayed, claimed, dead, idle, later = (result.range(place).count for place in range(len(reads)))
     return QueueCounts.of(ready + delayed, later, claimed, dead, idle)
@@ -73,14 +86,14 @@ async def read_counts(client: Client, queue: str) -> QueueCounts:
 
 async def queue_names(client: Client) -> list[str]:
     """Return the names of all queues, without the inboxes of workers."""
-    names = await names_below(client, ROOT)
+    names = await names_below(client, QUEUES)
     pools = await pool_names(client) if any("@" in name for name in names) else ()
     return [name for name in names if "@" not in name or name.partition("@")[0] not in pools]
 
 
 async def pool_names(client: Client) -> list[str]:
     """Return the names of all pools."""
-    return sorted({name for root in POOL_ROOTS for name in await names_below(client, root)})
+    return sorted({name for root in (POOLS, RESULTS) for name in await names_below(client, root)})
 
 
 async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
@@ -90,13 +103,13 @@ async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
 
 async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
     """Return the inboxes of a pool that hold jobs or dead letters, by worker."""
-    root, found = f"{ROOT}{pool}@", {}
+    (root, end), found = inboxes_range(pool), {}
     start = root
     while True:
-        page = await client.range(start, range_end=f"{root[:-1]}A", limit=PAGE_KEYS, keys_only=True)  # "A" follows "@"
+        page = await client.range(start, range_end=end, limit=PAGE_KEYS, keys_only=True)
         for item in page:
             worker, _, rest = item.key.removeprefix(root).partition("/")
-            if worker not in found and rest.startswith(("ready/", "delayed/", "dead/")):
+            if worker not in found and rest.startswith((READY, DELAYED, DEAD)):
                 found[worker] = await read_counts(client, f"{pool}@{worker}")
             start = f"{root}{worker}0" if worker in found and rest else item.key + "\0"
         if not page.more:
@@ -105,7 +118,7 @@ async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
 
 async def claims(client: Client, queue: str) -> list[Claim]:
     """Return who works on which item: the 100 oldest claims."""
-    found = await client.range(f"{ROOT}{queue}/claims/", prefix=True, sort_by="create", limit=CLAIMS_MAX)
+    found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=CLAIMS_MAX)
     return [
         Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
         for item in found
@@ -114,9 +127,9 @@ async def claims(client: Client, queue: str) -> list[Claim]:
 
 async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[tuple[QueueItem, int]], str]:
     """Return a page of dead letters with their Unix times, and the ``after`` of the next page, "" if there is none."""
-    dead = f"{ROOT}{queue}/dead/"
+    dead = queue_base(queue) + DEAD
     page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
-    records = await client.txn(then=[Get(f"{ROOT}{queue}/tries/{id_in(item.key)}") for item in page])
+    records = await client.txn(then=[Get(queue_base(queue) + TRIES + id_in(item.key)) for item in page])
     letters, last = [], ""
     for place, item in enumerate(page):
         last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)

@@ -7,8 +7,9 @@ from dataclasses import dataclass, replace
 from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
+from recipes.discovery.keys import SERVICES, split_instance_key
 from recipes.errors import WaitTimeoutError
-from recipes.formats import ROOT, Format, Native, NoInstanceRecordError
+from recipes.formats import Format, Native, NoInstanceRecordError
 
 ASKED_MAX = 3
 """How often an instance is asked whose record changes just then."""
@@ -53,8 +54,8 @@ class Registered:
 async def services(client: Client) -> list[Service]:
     """Return the services that are registered in our own format."""
     found: dict[str, list[bool]] = {}
-    async for item in client.scan(ROOT):
-        name, _, instance_id = item.key.removeprefix(ROOT).partition("/")
+    async for item in client.scan(SERVICES):
+        name, instance_id = split_instance_key(item.key)
         try:
             up = Native().decode(name, instance_id, item.value).status is Status.UP
         except ValueError:

@@ -13,6 +13,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.active_runs import ENDED, FAILED, GIVEN_UP
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 
 
@@ -71,7 +72,7 @@ def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:
 
 
 def _shard_count(catalog: Catalog, topic: Resource, group: str) -> int:
-    partitions = catalog.find(RecipeKind.PARTITIONS, topic.namespace, f"{topic.name}@{group}")
+    partitions = catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
     count = None if partitions is None else partitions.parts["count"].get("count")
     return int(count.text) if count is not None and count.text.isdecimal() else 0
 

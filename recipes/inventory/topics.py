@@ -10,9 +10,10 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.primitives.keys import COUNT
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +68,13 @@ async def topics(client: Client) -> list[TopicState]:
 async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
     """Return the names of all topics, each with those of its consumer groups."""
     names: dict[str, set[str]] = {}
-    for root in ("topics/", "topics.floor/", "topics.groups/"):
+    for root in (TOPICS, FLOORS, CONSUMER_GROUPS):
         start = root
         while item := (await client.range(start, range_end=root[:-1] + "0", limit=1, keys_only=True)).first:
             # One key a topic is enough: go on behind its messages.
             name, slash, rest = item.key.removeprefix(root).partition("/")
             groups = names.setdefault(name, set())
-            if root == "topics.groups/" and rest:
+            if root == CONSUMER_GROUPS and rest:
                 group = rest.partition("/")[0]
                 groups.add(group)
                 start = f"{root}{name}/{group}0"
@@ -121,19 +122,19 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
 
 async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardProgress]:
     """Return the records of all shards of a topic's consumer groups; raises as :func:`shards` does."""
-    root = f"topics.groups/{keys.name}/"
+    root = keys.groups
     found: dict[str, list[tuple[int, ShardProgress]]] = {}
     async for item in client.scan(root):
         group, _, rest = item.key.removeprefix(root).partition("/")
         states = found.setdefault(group, [])
-        if rest.startswith("shards/"):
+        if rest.startswith(SHARDS):
             try:
-                states.append((int(rest.removeprefix("shards/")), ShardProgress.decode(item.value)))
+                states.append((int(rest.removeprefix(SHARDS)), ShardProgress.decode(item.value)))
             except ValueError as error:
                 raise RecipeError(f"{item.key} is no shard of a consumer group: {error}") from None
     records: dict[Shard, ShardProgress] = {}
     for group, states in found.items():
-        count = await client.get(f"partitions/{keys.name}@{group}/count")
+        count = await client.get(keys.partitions(group) + COUNT)
         total = max(len(states), int(count.text) if count is not None else 0)
         records |= {Shard(group, number, total): progress for number, progress in states}
     return records
@@ -149,6 +150,6 @@ async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardP
 async def _dead(client: Client, keys: TopicKeys, group: str, first: bytes, end: bytes) -> int:
     """Return how many messages of a shard were put aside."""
     messages = to_bytes(keys.messages)
-    root = to_bytes(f"topics.dead/{keys.name}/{group}/")
+    root = to_bytes(f"{DEAD_LETTERS}{keys.name}/{group}/")
     last = root + end.removeprefix(messages) if end.startswith(messages) else root[:-1] + b"0"
     return (await client.range(root + first.removeprefix(messages), range_end=last, count_only=True)).count

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.inventory.queues import pool_names
 from recipes.jobs.queue.queue import QueueStats
+from recipes.jobs.work.keys import results_prefix
 from recipes.jobs.work.work import Progress, Work
 
 
@@ -40,5 +41,5 @@ async def read_pool(client: Client, name: str) -> Pool:
     async with work.view() as view:
         workers, jobs = view.workers, view.jobs
     stats = await work.queue.stats()
-    results = await client.range(f"work.results/{name}/", prefix=True, count_only=True)
+    results = await client.range(results_prefix(name), prefix=True, count_only=True)
     return Pool(name, workers, tuple(jobs), stats, results.count)

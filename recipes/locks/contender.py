@@ -38,7 +38,6 @@ from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import LOOK_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_outage, is_transient
 from recipes.client.session import Attempts, Session, attempt_seconds
@@ -55,6 +54,7 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
+from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
 from recipes.locks.wait_rules import UNKNOWN, Before, Exclusive, Obstacle, newest
 
@@ -68,18 +68,6 @@ HOLDERS_SECONDS = 0.1
 
 LATE_SECONDS = 60.0
 """For how long a write whose answer was lost is expected to arrive yet: it waits in the buffers of a connection."""
-
-
-def queue_prefix(name: str | bytes) -> bytes:
-    """Return what the keys of all contenders for a name begin with.
-
-    >>> queue_prefix("jobs/nightly")
-    b'jobs/nightly/'
-    """
-    raw = to_bytes(name)
-    if not raw:
-        raise ValueError("the name is empty")
-    return raw + b"/"
 
 
 _COUNT = Get("any", count_only=True).message(b"")

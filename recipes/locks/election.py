@@ -24,8 +24,9 @@ from recipes.client.txn import Put
 from recipes.client.types import KeyValue
 from recipes.errors import LeaseNotFoundError, NotLeaderError
 from recipes.locks.acquirable import Acquirable, HoldOptions
-from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
+from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import oldest_leased
 from recipes.locks.lock_loss import OnLost
 

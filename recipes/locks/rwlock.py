@@ -17,7 +17,8 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.session import Session
 from recipes.client.types import KeyValue
 from recipes.locks.acquirable import Acquirable, HoldOptions
-from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.contender import Contender
+from recipes.locks.keys import READERS, WRITERS, queue_prefix
 from recipes.locks.leased_range import leased_keys
 from recipes.locks.lock import HeldLock
 from recipes.locks.lock_loss import OnLost
@@ -69,18 +70,18 @@ class RWLock:
 
     def read_lock(self) -> ReadWriteSide:
         """Return a new lock for reading: held together with other readers."""
-        return self._side("read", b"write")
+        return self._side(READERS, WRITERS)
 
     def write_lock(self) -> ReadWriteSide:
         """Return a new lock for writing: held alone."""
-        return self._side("write", b"write", b"read")
+        return self._side(WRITERS, WRITERS, READERS)
 
-    def _side(self, side: str, *rivals: bytes) -> ReadWriteSide:
+    def _side(self, side: str, *rivals: str) -> ReadWriteSide:
         return ReadWriteSide(
             self._client,
             f"{side} lock {self.name!r}",
             self._base + side.encode(),
-            Exclusive(*(queue_prefix(self._base + rival) for rival in rivals)),
+            Exclusive(*(queue_prefix(self._base + rival.encode()) for rival in rivals)),
             self._sides,
             **self._options,
         )
@@ -96,12 +97,13 @@ class RWLock:
         return queue[self._holding(queue) :]
 
     def _holding(self, queue: Sequence[KeyValue]) -> int:
-        writers = queue_prefix(self._base + b"write")
+        writers = queue_prefix(self._base + WRITERS.encode())
         return holding([item.raw_key.startswith(writers) for item in queue])
 
     async def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
-        return await leased_keys(self._client, self._base + b"read/", self._base + b"write/", timeout=timeout)
+        sides = (queue_prefix(self._base + side.encode()) for side in (READERS, WRITERS))
+        return await leased_keys(self._client, *sides, timeout=timeout)
 
     def __repr__(self) -> str:
         return f"RWLock({self.name!r})"

@@ -15,8 +15,9 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.session import Session
 from recipes.client.types import KeyValue
 from recipes.locks.acquirable import Acquirable
-from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
+from recipes.locks.keys import PERMITS, SIZE, queue_prefix
 from recipes.locks.leased_range import leased_keys
 from recipes.locks.lock_loss import OnLost
 from recipes.locks.wait_rules import Permits
@@ -70,9 +71,9 @@ class Semaphore(Acquirable[HeldPermit]):
         what = f"semaphore {self.name!r}"
         super().__init__(client, what, ttl=ttl, session=session, on_lost=on_lost, owner=owner, timeout=timeout)
         base = queue_prefix(name)
-        self._permits_name = base + b"permits"
+        self._permits_name = base + PERMITS.encode()
         self.permits = whole_number("permits", permits, most=PERMITS_MAX)
-        self._turn = Permits(queue_prefix(self._permits_name), permits, base + b"size", what)
+        self._turn = Permits(queue_prefix(self._permits_name), permits, base + SIZE.encode(), what)
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
         return [Contender(self._client, self._permits_name, session, self._owner, self._turn)]

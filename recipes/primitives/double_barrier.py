@@ -25,8 +25,9 @@ from recipes.client.session import Attempts, Session
 from recipes.client.txn import CreateRevision, Delete, Put
 from recipes.errors import ClientError, NotHeldError
 from recipes.locks.acquirable import Acquirable, HoldOptions
-from recipes.locks.contender import Contender, queue_prefix
+from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
+from recipes.locks.keys import SIZE, queue_prefix
 from recipes.locks.leased_range import leased_keys
 from recipes.locks.lock_loss import Body, OnLost
 from recipes.locks.wait_rules import Admission, group_key
@@ -190,7 +191,7 @@ class _Entrance(Acquirable[Participation]):
         self._groups = base + b"groups/"
         self._size = whole_number("members", members, most=MEMBERS_MAX)
         self.members_prefix = queue_prefix(self._members_name)
-        self.turn = Admission(self.members_prefix, members, base + b"size", self.what, self._groups)
+        self.turn = Admission(self.members_prefix, members, base + SIZE.encode(), self.what, self._groups)
 
     @property
     def is_inherited(self) -> bool:

@@ -20,6 +20,7 @@ from recipes.client.session import check_ttl
 from recipes.client.types import KeyValue
 from recipes.discovery.registration import Registration
 from recipes.primitives.cache import Cache, CacheView, Changes
+from recipes.primitives.keys import GROUPS
 
 _EVENTS: dict[str, Literal["joined", "changed", "left"]] = {"added": "joined", "changed": "changed", "removed": "left"}
 
@@ -83,7 +84,7 @@ class Group:
             ttl: Seconds after which it is taken out when its process dies.
         """
         name = unique_owner() if member is None else plain_name("member", member)
-        return Membership(self._client, self.name, name, data, ttl, MemberFormat("groups/"))
+        return Membership(self._client, self.name, name, data, ttl, MemberFormat(GROUPS))
 
     def view(self) -> GroupView:
         """Return a view of the members, kept current in memory: ``async with`` it."""
@@ -151,7 +152,7 @@ class GroupView(CacheView):
     """
 
     def __init__(self, client: Client, group: str) -> None:
-        super().__init__(group, Cache(client, MemberFormat("groups/").prefix(group)))
+        super().__init__(group, Cache(client, MemberFormat(GROUPS).prefix(group)))
 
     @property
     def members(self) -> tuple[Member, ...]:

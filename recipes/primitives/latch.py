@@ -13,7 +13,7 @@ from recipes._core.wait_until import wait_until
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Put
-from recipes.locks.contender import queue_prefix
+from recipes.locks.keys import SIZE, queue_prefix
 from recipes.locks.wait_rules import agree_on_size
 from recipes.primitives.counter import Counter
 
@@ -51,7 +51,9 @@ class CountDownLatch:
             SizeConflictError: others use the latch with another count.
             OutcomeUnknownError: the deadline passed before it was known whether it counted.
         """
-        await agree_on_size(self._client, self._base + b"size", self.count, f"{self}", timeout=in_seconds(timeout))
+        await agree_on_size(
+            self._client, self._base + SIZE.encode(), self.count, f"{self}", timeout=in_seconds(timeout)
+        )
         return await self._remaining.change(
             lambda left: max(0, (self.count if left is None else left) - 1),
             along=lambda left: () if left else (Put(self._open_key, ""),),

@@ -19,7 +19,7 @@ from recipes.client.idempotent_writes import seconds_until
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.errors import DeadlineExceededError
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 
 RECENT_SECONDS = 60.0
 """How long a revision is used as the starting point. The history after an older one may be long, or compacted."""

@@ -35,8 +35,9 @@ from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError, OutcomeUnknownError, UnavailableError
 from recipes.pubsub.consumer_group.lost_messages import count_trimmed, fold_expired
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import SEGMENTS, RetentionPolicy
-from recipes.pubsub.subscriber import Subscriber, TopicKeys
+from recipes.pubsub.subscriber import Subscriber
 
 logger = logging.getLogger("recipes.topic.retention")
 

@@ -14,24 +14,23 @@ from __future__ import annotations
 import json
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, NoReturn, Self, TypeAlias, overload
+from typing import TYPE_CHECKING, NoReturn, Self, overload
 
-from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.serialization import Model, parse_model
 from recipes.client.client import Client
 from recipes.client.forking import Origin
-from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import Json, KeyValue
 from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
+from recipes.pubsub.keys import Span, TopicKeys
 
 logger = logging.getLogger("recipes.subscriber")
 
@@ -43,11 +42,6 @@ PAGE_MESSAGES_FIRST = 16
 
 PAGE_BYTES = 4 * 1024 * 1024
 """Bytes in a page, if the messages are as large as those in the page before."""
-
-KEY_DIGITS = 8
-"""A message's id begins with the hash of its key, so many hexadecimal digits; they divide a topic into shards."""
-
-HASHES = 16**KEY_DIGITS
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,102 +105,9 @@ class Resync:
             raise AttributeError(f"'Resync' object has no attribute {name!r}{hint}")
 
 
-Span: TypeAlias = tuple[bytes, bytes]
-"""A range of keys: the first, and the first that no longer belongs to it."""
-
-
-@dataclass(frozen=True, slots=True)
-class TopicKeys:
-    """Where a topic has its keys, below the client's namespace.
-
-    Attributes:
-        name: The topic's name.
-    """
-
-    name: str
-
-    @property
-    def messages(self) -> str:
-        """What the keys of messages begin with."""
-        return f"topics/{self.name}/"
-
-    @property
-    def floor(self) -> str:
-        """The key with the highest offset that was trimmed."""
-        return f"topics.floor/{self.name}"
-
-    @property
-    def buckets(self) -> str:
-        """What the keys of time buckets begin with."""
-        return f"topics.buckets/{self.name}/"
-
-    def bucket(self, lease_id: int) -> str:
-        """Return the key that is written with each message of a time bucket."""
-        return f"{self.buckets}{lease_id:x}"
-
-    @property
-    def policy(self) -> str:
-        """The key with the retention limits. Existing roles cover it, and earlier releases see a live bucket."""
-        return f"{self.buckets}policy/live"
-
-    @property
-    def groups(self) -> str:
-        """What the keys of all consumer groups begin with."""
-        return f"topics.groups/{self.name}/"
-
-    def group(self, group: str) -> str:
-        """Return what the keys of a consumer group begin with."""
-        return f"{self.groups}{group}/"
-
-    def shard(self, group: str, number: int) -> str:
-        """Return the key with a group's progress in a shard."""
-        return f"{self.group(group)}shards/{number:04d}"
-
-    def lost(self, group: str) -> str:
-        """Return the key that counts the messages which a group lost to retention."""
-        return f"{self.group(group)}lost"
-
-    def partitioner(self, group: str) -> str:
-        """Return the name of the partitioner that divides the shards among a group's members."""
-        return f"{self.name}@{group}"
-
-    def partitions(self, group: str) -> str:
-        """Return what the keys of that partitioner begin with."""
-        return f"partitions/{self.partitioner(group)}/"
-
-    def dead_letters(self, group: str = "") -> tuple[str, str, str]:
-        """Return the prefixes of dead letters, their large values and revived messages: of one group, or of all."""
-        rest = f"{self.name}/{group}/" if group else f"{self.name}/"
-        return f"topics.dead/{rest}", f"topics.dead.values/{rest}", f"topics.revived/{rest}"
-
-    def span(self, shard: int = 0, shards: int = 1) -> Span:
-        """Return the keys of a shard's messages.
-
-        >>> TopicKeys("t").span(1, 2)
-        (b'topics/t/80000000', b'topics/t0')
-        """
-        prefix = to_bytes(self.messages)
-        first = b"%08x" % (HASHES * shard // shards) if shard else b""
-        end = prefix + b"%08x" % (HASHES * (shard + 1) // shards) if shard + 1 < shards else prefix_end(prefix)
-        return prefix + first, end
-
-    def message(self, item: KeyValue) -> Message:
-        """Return the message of a key."""
-        return Message(self.name, item.key[len(self.messages) :], item.mod_revision, item.value)
-
-    def gone(self, floor: KeyValue | None, buckets: Iterable[KeyValue]) -> int:
-        """Return the highest offset that was trimmed or ran out of its time, 0 when nothing was.
-
-        Args:
-            floor: The topic's floor.
-            buckets: All keys of time buckets; see :mod:`recipes.pubsub.retention`.
-        """
-        return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
-
-    def expired(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
-        """Return the time buckets whose messages have expired, given all keys of time buckets."""
-        items = {item.key: item for item in buckets}
-        return [item for key, item in items.items() if not key.endswith("/live") and f"{key}/live" not in items]
+def to_message(keys: TopicKeys, item: KeyValue) -> Message:
+    """Return the message that a key stores."""
+    return Message(keys.name, item.key[len(keys.messages) :], item.mod_revision, item.value)
 
 
 class Subscriber(Reader):
@@ -311,7 +212,9 @@ class Subscriber(Reader):
                 self._known = self._read_offset > 0
                 continue
             self._read_offset = event.revision
-            self._pending.extend(self._keys.message(one.item) for one in (event, *self._watcher.rest(event.revision)))
+            self._pending.extend(
+                to_message(self._keys, one.item) for one in (event, *self._watcher.rest(event.revision))
+            )
         found = self._pending.popleft()
         if isinstance(found, Resync):
             self.last_gap = found
@@ -385,7 +288,7 @@ class Subscriber(Reader):
                 whole = list(together)
             items = whole
         items.sort(key=_order)
-        self._pending.extend(map(self._keys.message, items))
+        self._pending.extend(to_message(self._keys, item) for item in items)
         if page.more:
             self._read_offset = items[-1].mod_revision if items else after
             return False

@@ -35,11 +35,13 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Operation, Put
 from recipes.errors import LeaseNotFoundError
+from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.deduplication import note_revision, published_at, recent_revision
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import RetentionPolicy
-from recipes.pubsub.subscriber import Message, Subscriber, TopicKeys
+from recipes.pubsub.subscriber import Message, Subscriber, to_message
 
 MESSAGES_KEPT = 100_000
 """Messages that a topic keeps unless told otherwise."""
@@ -266,7 +268,7 @@ class Topic:
         buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)
 
         async def remove(step: Sequence[str], deletes: Sequence[Delete]) -> int:
-            members = [f"{prefix}members/" for prefix in step]
+            members = [prefix + MEMBERS for prefix in step]
             what = f"topic {self.name!r}"
             return await delete_unless_in_use(client, what, deletes, in_use=members, force=force, timeout=timeout)
 
@@ -296,7 +298,7 @@ class Topic:
         page = await self._client.range(
             self._keys.messages, prefix=True, min_mod_revision=after + 1, sort_by="mod", limit=limit
         )
-        return [self._keys.message(item) for item in page]
+        return [to_message(self._keys, item) for item in page]
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r})"

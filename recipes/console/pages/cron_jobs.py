@@ -7,12 +7,13 @@ from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, Visit
 from recipes.inventory.cron_jobs import runs, timetables
 from recipes.inventory.key_classifier import RecipeKind
+from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 
 
 async def show(visit: Visit) -> Page:
     """Show all jobs, or the runs of one with the output of the chosen or latest run."""
     name = visit.query.text("job")
-    follows = tuple(visit.below(root) for root in ("fires/", "fires.open/", "fires.claims/"))
+    follows = tuple(visit.below(root) for root in (RUNS, OPEN_RUNS, RUN_CLAIMS))
     if not name:
         listed, pager = paged(visit, await timetables(visit.recipes))
         others = [] if listed else await elsewhere(visit, RecipeKind.TIMETABLE)

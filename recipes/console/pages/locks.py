@@ -21,6 +21,7 @@ from recipes.console.urls import RequestError
 from recipes.inventory.catalog import Catalog
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.locks import GETS_MAX, Contender, Queue, queues, read_queues
+from recipes.locks.keys import PERMITS, READERS, SIZE, WRITERS
 from recipes.locks.rwlock import holding
 
 LOOK_SECONDS = 2.0
@@ -29,7 +30,7 @@ LOOK_SECONDS = 2.0
 FOLLOWED_MAX = 20
 """So many locks show their changes at once, the others when it is looked again."""
 
-READ, WRITE, PERMITS = "/read", "/write", "/permits"
+READ, WRITE, SEMAPHORE = f"/{READERS}", f"/{WRITERS}", f"/{PERMITS}"
 """Behind the names of read-write locks and semaphores."""
 
 
@@ -93,7 +94,7 @@ def _base(name: str) -> tuple[str, str]:
     >>> _base("db/read"), _base("api/permits"), _base("jobs/nightly")
     (('db', 'read-write lock'), ('api', 'semaphore'), ('jobs/nightly', 'lock'))
     """
-    for ending, kind in ((READ, "read-write lock"), (WRITE, "read-write lock"), (PERMITS, "semaphore")):
+    for ending, kind in ((READ, "read-write lock"), (WRITE, "read-write lock"), (SEMAPHORE, "semaphore")):
         if name.endswith(ending):
             return name.removesuffix(ending), kind
     return name, "lock"
@@ -101,11 +102,11 @@ def _base(name: str) -> tuple[str, str]:
 
 async def _held(client: Client, found: Sequence[Queue]) -> list[Held]:
     """Return what some queues belong to, each with its holders."""
-    names = [queue.name.removesuffix(PERMITS) for queue in found if queue.name.endswith(PERMITS)]
+    names = [queue.name.removesuffix(SEMAPHORE) for queue in found if queue.name.endswith(SEMAPHORE)]
     sizes: dict[str, int] = {}
     for start in range(0, len(names), GETS_MAX):
         part = names[start : start + GETS_MAX]
-        result = await client.txn(then=[Get(f"{name}/size") for name in part])
+        result = await client.txn(then=[Get(f"{name}/{SIZE}") for name in part])
         for place, name in enumerate(part):
             size = result.range(place).first
             sizes[name] = int(size.text) if size is not None and size.text.isdecimal() else 1

@@ -7,21 +7,22 @@ from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, Visit
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
-from recipes.inventory.partitions import ROOT, read_group
+from recipes.inventory.partitions import read_group
+from recipes.primitives.keys import PARTITIONS, partitioner_base
 
 
 async def show(visit: Visit) -> Page:
     """Show all groups, or one with its members."""
     name = visit.query.text("group")
     if not name:
-        names, pager = paged(visit, await names_below(visit.recipes, ROOT))
+        names, pager = paged(visit, await names_below(visit.recipes, PARTITIONS))
         groups = [await read_group(visit.recipes, name) for name in names]
         others = [] if groups else await elsewhere(visit, RecipeKind.PARTITIONS)
         return Page(
             "partitions.html",
             "Partitions",
             {"groups": groups, "pager": pager, "elsewhere": others},
-            (visit.below(ROOT),),
+            (visit.below(PARTITIONS),),
         )
     group = await read_group(visit.recipes, name)
     rows = []
@@ -31,5 +32,5 @@ async def show(visit: Visit) -> Page:
         due = group.assignment.of(member)
         rows.append((member, member in group.members, sorted(has & due), sorted(has - due), sorted(due - has)))
     return Page(
-        "partition.html", name, {"group": group, "rows": rows, "pager": pager}, (visit.below(f"{ROOT}{name}/"),)
+        "partition.html", name, {"group": group, "rows": rows, "pager": pager}, (visit.below(partitioner_base(name)),)
     )

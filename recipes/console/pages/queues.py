@@ -14,7 +14,8 @@ from recipes.console.revision_ages import ages
 from recipes.errors import NotHeldError
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lives_of
-from recipes.inventory.queues import ROOT, claims, dead_letters, queue_names, read_counts
+from recipes.inventory.queues import claims, dead_letters, queue_names, read_counts
+from recipes.jobs.queue.keys import QUEUES, queue_base
 from recipes.jobs.queue.queue import Queue
 
 
@@ -26,7 +27,7 @@ async def show(visit: Visit) -> Page:
         listed = [(name, await read_counts(visit.recipes, name)) for name in names]
         others = [] if listed else await elsewhere(visit, RecipeKind.QUEUE)
         return Page(
-            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (visit.below(ROOT),)
+            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (visit.below(QUEUES),)
         )
     after = visit.query.text("after")
     counts, (dead, last), claimed = await asyncio.gather(
@@ -45,7 +46,7 @@ async def show(visit: Visit) -> Page:
         "ages": await ages(visit, (claim.revision for claim in claimed)),
         "lives": await lives_of(visit.recipes, (claim.lease_id for claim in claimed)),
     }
-    return Page("queue.html", name, details, (visit.below(f"{ROOT}{name}/"),), every=5.0)
+    return Page("queue.html", name, details, (visit.below(queue_base(name)),), every=5.0)
 
 
 async def change(visit: Visit) -> Page | Done:

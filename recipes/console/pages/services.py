@@ -8,7 +8,7 @@ from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, Visit
 from recipes.console.urls import RequestError
-from recipes.formats import ROOT
+from recipes.discovery.keys import SERVICES
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lives_of
 from recipes.inventory.services import ask_for, instances, services
@@ -22,7 +22,7 @@ async def show(visit: Visit) -> Page:
         others = [] if listed else await elsewhere(visit, RecipeKind.SERVICE)
         rows, pager = paged(visit, listed)
         values = {"services": rows, "pager": pager, "instances": sum(one.instances for one in listed)}
-        return Page("services.html", "Services", {**values, "elsewhere": others}, (visit.below(ROOT),))
+        return Page("services.html", "Services", {**values, "elsewhere": others}, (visit.below(SERVICES),))
     found = await instances(visit.recipes, name)
     shown, pager = paged(visit, found)
     details = {
@@ -32,7 +32,7 @@ async def show(visit: Visit) -> Page:
         "pager": pager,
         "lives": await lives_of(visit.recipes, (one.lease_id for one in shown)),
     }
-    return Page("service.html", name, details, (visit.below(f"{ROOT}{name}/"),))
+    return Page("service.html", name, details, (visit.below(f"{SERVICES}{name}/"),))
 
 
 _DONE = {

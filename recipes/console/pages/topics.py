@@ -13,7 +13,7 @@ from recipes.console.request_context import Follow, Page, Visit
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
 
 LATEST = 10
 """Messages that a page shows, and dead letters of each group."""
@@ -76,7 +76,7 @@ async def _dead_letters(visit: Visit, keys: TopicKeys, group: str) -> list[tuple
 
 
 def _follows(visit: Visit, rest: str) -> tuple[Follow, ...]:
-    return visit.below(f"topics/{rest}"), visit.below(f"topics.groups/{rest}")
+    return visit.below(TOPICS + rest), visit.below(CONSUMER_GROUPS + rest)
 
 
 def _groups(states: Sequence[ShardState], lost: Mapping[str, int]) -> list[Group]:

@@ -9,10 +9,8 @@ from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lives_of
+from recipes.jobs.once.keys import ONCE, RECORD
 from recipes.jobs.once.once import Record as Work
-
-ROOT = "once/"
-END = "/record"
 
 Record = dict[str, Json]
 
@@ -25,16 +23,16 @@ def run(invocation: Invocation) -> None:
 
 
 async def _records(client: Client, name: str | None) -> list[Record]:
-    found = [item async for item in client.scan(ROOT if name is None else f"{ROOT}{name}{END}")]
+    found = [item async for item in client.scan(ONCE if name is None else f"{ONCE}{name}{RECORD}")]
     lives = await lives_of(client, (item.lease_id for item in found))
     records: list[Record] = []
     for item in found:
-        if not item.key.endswith(END):
+        if not item.key.endswith(RECORD):
             continue
         work = Work.decode(item)
         records.append(
             {
-                "name": item.key.removeprefix(ROOT).removesuffix(END),
+                "name": item.key.removeprefix(ONCE).removesuffix(RECORD),
                 "state": work.state,
                 "owner": work.owner,
                 "text": work.text,

@@ -11,7 +11,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import lost_by_group, shards, topics
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 
 Record = dict[str, Json]

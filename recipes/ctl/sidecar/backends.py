@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from recipes._base.instance import Status
-from recipes.formats import ROOT, Native
+from recipes.discovery.keys import split_instance_key
+from recipes.formats import Native
 
 logger = logging.getLogger(__name__)
 
@@ -74,12 +75,12 @@ def scale_weights(backends: Iterable[Backend], limit: int) -> list[Backend]:
 
 def service_of(key: str) -> str:
     """Return the name of the service to which a registration's key belongs."""
-    return key.removeprefix(ROOT).partition("/")[0]
+    return split_instance_key(key)[0]
 
 
 def read_backend(key: str, value: bytes) -> Backend | None:
     """Return what a registration says; None if the instance wants no calls, or the record cannot be read."""
-    service, _, instance_id = key.removeprefix(ROOT).partition("/")
+    service, instance_id = split_instance_key(key)
     try:
         one = Native().decode(service, instance_id, value)
     except (ValueError, TypeError) as error:

@@ -21,8 +21,8 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import BACKOFF_SECONDS_MAX
 from recipes.ctl.sidecar.backends import service_of
+from recipes.discovery.keys import SERVICES
 from recipes.errors import ClientError, StoreReplacedError
-from recipes.formats import ROOT
 
 logger = logging.getLogger(__name__)
 
@@ -184,9 +184,9 @@ class _SteadyMirror(Mirror):
 
     def _unit(self, key: bytes) -> str:
         """Return what a key is kept or dropped with: its service, or else the whole selection."""
-        if self._selection.key != ROOT:
+        if self._selection.key != SERVICES:
             return self._selection.key
-        return ROOT + service_of(self._name(key))
+        return SERVICES + service_of(self._name(key))
 
     def _note(self, changes: list[Change]) -> None:
         self._unshown.update(change.key for change in changes)

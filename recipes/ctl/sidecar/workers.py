@@ -35,7 +35,7 @@ from recipes.locks.fencing import Held
 from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.consumer_group.program_subscriber import ProgramSubscriber
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 
 logger = logging.getLogger(__name__)
 

@@ -7,18 +7,22 @@ from collections.abc import Sequence
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.key_ranges import to_text
+from recipes.config.keys import HISTORY
 from recipes.inventory.key_classifier import role_of
 from recipes.inventory.locks import queue_of
+from recipes.jobs.cron.keys import CRON_BOOKKEEPING
+from recipes.jobs.queue.keys import CLAIMS, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
+from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
+from recipes.pubsub.keys import TOPIC_BOOKKEEPING
 
-_CLAIM = re.compile(rb"[./]claims/")
+_CLAIM = re.compile(f"[./]{CLAIMS}".encode())
 """In the keys that say who works on an item of a queue, or on a run of a timetable."""
 
-_QUEUE_ITEM = re.compile(rb"(.*queues/[^/]+/)(?:(?:ready|delayed)/\d+/\d+|tries)/([^/]+)")
+_QUEUE_ITEM = re.compile(QUEUE_ITEM_PATTERN.encode())
 
 _BOOKKEEPING = re.compile(
-    rb"(?<![a-zA-Z0-9])(?:queues/[^/]+/(?:(?:ready|delayed|dead)/\d+|tries|admitted|voided)/|partitions/[^/]+/assignment\Z"
-    rb"|topics/[^/]+/[0-9a-f]{8}[^/]+-\d{2,3}\Z|topics\.(?:floor|buckets|groups|dead|dead\.values|revived)/"
-    rb"|fires/[^/]+/\d{4}-\d\d-\d\dT|fires\.(?:last|open)/)|@history/"
+    f"(?<![a-zA-Z0-9])(?:{QUEUE_BOOKKEEPING}|{PARTITIONER_BOOKKEEPING}|{TOPIC_BOOKKEEPING}|{CRON_BOOKKEEPING})"
+    f"|{HISTORY}".encode()
 )
 
 
@@ -30,7 +34,7 @@ def is_held(item: KeyValue) -> bool:
 def is_dated(key: bytes) -> bool:
     """Return whether a key's revision has a meaning: it is a message's offset, or a configuration's version."""
     role = role_of(to_text(key))
-    return role is not None and (role.part == "messages" or role.rest.startswith("history/"))
+    return role is not None and (role.part == "messages" or role.rest.startswith(HISTORY[1:]))
 
 
 def is_bookkeeping(key: bytes) -> bool:
@@ -49,6 +53,6 @@ def is_routine(lost: Sequence[KeyValue], *, by_recipe: bool) -> bool:
 
     def is_finished(key: bytes) -> bool:
         found = _QUEUE_ITEM.fullmatch(key)
-        return found is not None and b"%bclaims/%b" % found.groups() in leased
+        return found is not None and found[1] + CLAIMS.encode() + found[2] in leased
 
     return all(item.lease or is_finished(item.key) or (by_recipe and is_bookkeeping(item.key)) for item in lost)

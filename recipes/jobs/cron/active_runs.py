@@ -32,6 +32,7 @@ from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
+from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_report import RunReport
 from recipes.locks.owner import current_caller
 
@@ -90,8 +91,8 @@ class BegunRuns:
         self._job = job
         self._name = name
         self._ttl = ttl
-        self._open = f"fires.open/{job}/"
-        self._claims = f"fires.claims/{job}/"
+        self._open = f"{OPEN_RUNS}{job}/"
+        self._claims = f"{RUN_CLAIMS}{job}/"
         self._mine: dict[Run, object] = {}  # with the task or thread that got each
         self._loop: asyncio.AbstractEventLoop | None = None
         self._retry_at = math.inf
@@ -197,7 +198,7 @@ class BegunRuns:
         owner, tries = parse_open_run(item)
         unchanged = [ModRevision(item.key) == item.mod_revision, CreateRevision(self._claims + time) == 0]
         if tries >= self._tries_max:
-            record = Put(f"fires/{self._job}/{time}", f"{owner} {GIVEN_UP}")
+            record = Put(f"{RUNS}{self._job}/{time}", f"{owner} {GIVEN_UP}")
             if await self._client.txn(when=unchanged, then=[Delete(item.key), record]):
                 self._tell_given_up(time, owner, tries)
             return None
@@ -265,7 +266,7 @@ class BegunRuns:
         again because its history cannot be written. Even a full store accepts deletions.
         """
         what = f"job {self._job!r} at {run.time}"
-        key, brief = f"fires/{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
+        key, brief = f"{RUNS}{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
         choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
             choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])

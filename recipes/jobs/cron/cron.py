@@ -47,6 +47,7 @@ from recipes.client.types import TxnResult
 from recipes.errors import ClientError
 from recipes.jobs.cron.active_runs import SKIPPED, BegunRuns, Run
 from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
 from recipes.jobs.cron.schedule import NEVER, CronExpression, Every, Schedule, time_text
 from recipes.jobs.cron.workers import delete_job, registered
@@ -152,8 +153,8 @@ class Cron(Reader):
         self._late = timedelta(seconds=duration("late", late, most=LATE_SECONDS_MAX))
         self._considered = self._looked_ahead = NEVER
         self._writing = ""
-        self._prefix = f"fires/{name}/"
-        self._last = f"fires.last/{name}"
+        self._prefix = f"{RUNS}{name}/"
+        self._last = f"{LAST_RUN}{name}"
         self._name = _unique_name()
         self._ttl = check_ttl(ttl)
         self._runs = BegunRuns(client, name, self._name, self._ttl, retry=retry)

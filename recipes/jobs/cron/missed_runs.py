@@ -15,6 +15,7 @@ from recipes.client.retry import is_outage
 from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
+from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.schedule import NEVER, Schedule, time_text
 
 logger = logging.getLogger("recipes.cron.missed")
@@ -53,8 +54,8 @@ class MissedRuns:
         self._job = job
         self._schedule = schedule
         self._history = history
-        self._prefix = f"fires/{job}/"
-        self._last = f"fires.last/{job}"
+        self._prefix = f"{RUNS}{job}/"
+        self._last = f"{LAST_RUN}{job}"
 
     async def report(self, until: datetime, *, record: bool) -> None:
         """Warn of the times up to ``until`` that were missed. Sends no request unless one may have been.

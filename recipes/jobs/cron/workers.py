@@ -18,6 +18,7 @@ from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Session
 from recipes.client.txn import Delete
 from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 
 logger = logging.getLogger("recipes.cron.workers")
 
@@ -34,7 +35,7 @@ async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
 
 
 async def _stay_registered(client: Client, job: str, ttl: int) -> None:
-    key = f"fires.workers/{job}/{unique_owner()}"
+    key = f"{CRON_WORKERS}{job}/{unique_owner()}"
     retry = Retry(logger, f"job {job!r}", on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError))
 
     async def register() -> None:
@@ -56,9 +57,9 @@ async def _stay_registered(client: Client, job: str, ttl: int) -> None:
 async def delete_job(client: Client, job: str, *, force: bool, timeout: float | timedelta | None = None) -> int:
     """Delete everything that is stored of a job; see :meth:`recipes.jobs.cron.cron.Cron.delete`."""
     job = plain_name("job", job)
-    claims, workers = f"fires.claims/{job}/", f"fires.workers/{job}/"
-    prefixes = (f"fires/{job}/", f"fires.open/{job}/", claims, workers)
-    deletes = [Delete(f"fires.last/{job}"), *(Delete(prefix, prefix=True) for prefix in prefixes)]
+    claims, workers = f"{RUN_CLAIMS}{job}/", f"{CRON_WORKERS}{job}/"
+    prefixes = (f"{RUNS}{job}/", f"{OPEN_RUNS}{job}/", claims, workers)
+    deletes = [Delete(f"{LAST_RUN}{job}"), *(Delete(prefix, prefix=True) for prefix in prefixes)]
     return await delete_unless_in_use(
         client, f"job {job!r}", deletes, in_use=(claims, workers), force=force, timeout=timeout
     )

@@ -36,6 +36,7 @@ from recipes.errors import (
     UnfinishedError,
     may_have_written,
 )
+from recipes.jobs.once.keys import LOCK, ONCE, RECORD
 from recipes.locks.lock import HeldLock, Lock
 
 logger = logging.getLogger("recipes.once")
@@ -118,8 +119,8 @@ class Once:
         self.name = plain_name("work", name)
         self.mine = False
         self._client = client
-        self._key = f"once/{name}/record"
-        self._lock = Lock(client, f"once/{name}/lock", ttl=ttl, timeout=timeout)
+        self._key = f"{ONCE}{name}{RECORD}"
+        self._lock = Lock(client, f"{ONCE}{name}{LOCK}", ttl=ttl, timeout=timeout)
         self._retry = retry
         self._done = Expiry(client, keep)
         self._record = Record()

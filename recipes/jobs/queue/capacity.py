@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, Put, Version
 from recipes.errors import QueueFullError
+from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY
 from recipes.jobs.queue.store import QueueStore
 
 BATCH_ITEMS_MAX = 100
@@ -41,8 +42,8 @@ class Capacity:
     def __init__(self, store: QueueStore, max_items: int) -> None:
         self.max_items = max_items
         self._store = store
-        self._singles = f"{store.base}admitted/singles"
-        self._batches = f"{store.base}admitted/batches"
+        self._singles = f"{store.base}{ADMITTED}singles"
+        self._batches = f"{store.base}{ADMITTED}batches"
         self._last: Usage | None = None
 
     def recent(self, count: int) -> Usage | None:
@@ -55,7 +56,7 @@ class Capacity:
     async def read(self, timeout: float) -> Usage:
         """Count the unfinished items."""
         store = self._store
-        counts = [Get(store.base + part, prefix=True, count_only=True) for part in ("ready/", "delayed/")]
+        counts = [Get(store.base + part, prefix=True, count_only=True) for part in (READY, DELAYED)]
         found = await store.client.txn(then=[*counts, Get(self._singles), Get(self._batches)], timeout=timeout)
         singles, batches = (sum(counter.version for counter in found.range(index)) for index in (2, 3))
         self._last = Usage(found.range(0).count + found.range(1).count, singles, batches, found.revision, now())

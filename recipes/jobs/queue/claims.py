@@ -44,8 +44,9 @@ from recipes.errors import (
 )
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.job import Claim, Job, QueueItem
+from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
 from recipes.jobs.queue.scan import Head, QueueLike, keys_of
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, id_in
+from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = logging.getLogger("recipes.queue.claims")
 
@@ -218,9 +219,9 @@ class Claimer:
         voided = namespace + to_bytes(self._store.voided_key(lease))
         txn.compare.add(key=voided, target=Compare.MOD, result=Compare.LESS, mod_revision=self.candidates.revision + 1)
         if not self.candidates.untried:
-            self._unless_put_before(txn, b"ready/%03d/" % max(chain[-1].priority for chain in chains))
+            self._unless_put_before(txn, f"{READY}{max(chain[-1].priority for chain in chains):03d}/".encode())
         for other in rather:
-            other._unless_put_before(txn, b"ready0")
+            other._unless_put_before(txn, segment_end(READY).encode())
         for chain in chains:
             branch = txn.success
             for place in chain:
@@ -233,7 +234,7 @@ class Claimer:
     def _unless_put_before(self, txn: TxnRequest, end: bytes) -> None:
         """Add the condition that no item with a key before ``end`` was put since the look."""
         txn.compare.add(
-            key=self._base + b"ready/",
+            key=self._base + READY.encode(),
             range_end=self._base + end,
             target=Compare.CREATE,
             result=Compare.LESS,
@@ -242,7 +243,7 @@ class Claimer:
 
     def _compose_link(self, link: TxnRequest, place: ItemPosition, name: bytes, lease: int) -> None:
         key, item_id = self._client.namespace + to_bytes(place.key), to_bytes(place.id)
-        claim, tries = self._base + b"claims/" + item_id, self._base + b"tries/" + item_id
+        claim, tries = self._base + CLAIMS.encode() + item_id, self._base + TRIES.encode() + item_id
         when, then = link.compare.add, link.success.add
         when(key=claim, target=Compare.CREATE, create_revision=0)
         when(key=key, target=Compare.CREATE, create_revision=place.create_revision)

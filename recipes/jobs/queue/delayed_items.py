@@ -16,6 +16,7 @@ from operator import attrgetter
 
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
+from recipes.jobs.queue.keys import DELAYED
 from recipes.jobs.queue.store import ItemPosition, QueueStore
 
 SEGMENT_KEYS = 128
@@ -47,7 +48,7 @@ class OverdueIndex:
 
     def __init__(self, store: QueueStore) -> None:
         self._store = store
-        start = f"{store.base}delayed/"
+        start = store.base + DELAYED
         self._segments = [_Segment(start, start)]  # contiguous, up to the end of the last scan
         self._time_ms = self._revision = 0  # of that scan
 

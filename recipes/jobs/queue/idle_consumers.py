@@ -17,6 +17,7 @@ from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
+from recipes.jobs.queue.keys import IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueLike
 from recipes.locks.contender import Contender
 
@@ -39,7 +40,7 @@ class Line:
         self._store = queue._store
         self._head = queue._head
         self._client = queue._store.client
-        self._name = f"{queue._store.base}waiting"
+        self._name = queue._store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
         self._checking = asyncio.Lock()  # one task checks for all of this consumer
 

@@ -24,6 +24,7 @@ from recipes.errors import ClientError, CompactedError, NotHeldError
 from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
+from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import Head
 from recipes.jobs.queue.search import Search
@@ -299,15 +300,15 @@ class Queue:
 
     async def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
         """Return how many items are where."""
-        parts = ("ready/", "delayed/", "claims/", "dead/", "waiting/")
         result = await self._client.txn(
-            then=[Get(self._store.base + part, prefix=True, count_only=True) for part in parts], timeout=timeout
+            then=[Get(self._store.base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS],
+            timeout=timeout,
         )
-        return QueueStats(*(result.range(place).count for place in range(len(parts))))
+        return QueueStats(*(result.range(place).count for place in range(len(COUNTED_SEGMENTS))))
 
     async def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
         """Return the items that were given up, by priority, 100 at most, each with its last error."""
-        dead = await self._client.range(f"{self._store.base}dead/", prefix=True, limit=DEAD_ITEMS_MAX, timeout=timeout)
+        dead = await self._client.range(self._store.base + DEAD, prefix=True, limit=DEAD_ITEMS_MAX, timeout=timeout)
         if not dead:
             return []
         items = []
@@ -347,7 +348,7 @@ class Queue:
             How many were put back.
         """
         count = 0
-        async for letter in self._client.scan(f"{self._store.base}dead/", timeout=timeout):
+        async for letter in self._client.scan(self._store.base + DEAD, timeout=timeout):
             priority, item_id = letter.key.split("/")[-2:]
             if ids and item_id not in ids:
                 continue

@@ -24,7 +24,8 @@ from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import ClientError
 from recipes.jobs.queue.delayed_items import OverdueIndex
-from recipes.jobs.queue.store import ItemPosition, QueueStore, id_in
+from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.store import ItemPosition, QueueStore
 
 logger = logging.getLogger("recipes.queue.head")
 
@@ -205,12 +206,12 @@ class Head:
     def _gaps(self, bookmark: Bookmark) -> list[tuple[str, str]]:
         """Return the ranges of items' keys that are before no mark: that of the delayed items, then the others."""
         base = self._store.base
-        delayed, start = f"{base}delayed/", f"{base}ready/"
-        gaps = [(bookmark.marks.get(delayed, delayed), f"{base}delayed0")]
+        delayed, start = base + DELAYED, base + READY
+        gaps = [(bookmark.marks.get(delayed, delayed), segment_end(base + DELAYED))]
         for lane in sorted(bookmark.marks.keys() - {delayed}):
             gaps.append((start, lane))
             start = bookmark.marks[lane]
-        return [*gaps, (start, f"{base}ready0")]
+        return [*gaps, (start, segment_end(base + READY))]
 
     def _reads(self, bookmark: Bookmark, gaps: list[tuple[str, str]], limit: int) -> list[Get]:
         claims = self._store.claim_key("")

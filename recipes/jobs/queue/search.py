@@ -12,7 +12,8 @@ from dataclasses import replace
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.store import ItemPosition, Origin, QueueStore, Tries, id_in
+from recipes.jobs.queue.keys import DEAD, DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.store import ItemPosition, Origin, QueueStore, Tries
 
 PAGE_KEYS = 5000
 """Keys read at once."""
@@ -58,9 +59,9 @@ class Search:
     async def place(self) -> ItemPosition | None:
         """Return where the item stands, None if it is not in the queue."""
         store, origin, written = self._store, self.origin, self.tries.mod_revision
-        ready = self._part("ready" if origin is None else f"ready/{origin.priority:03d}")
+        ready = self._part(READY if origin is None else f"{READY}{origin.priority:03d}/")
         # Only where it was put first can a delayed item be without a record.
-        parts = [ready] if origin is not None and not written else [self._part("delayed"), ready]
+        parts = [ready] if origin is not None and not written else [self._part(DELAYED), ready]
         if written:
             parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
         found = self.unmoved or await self._find(parts)
@@ -71,13 +72,15 @@ class Search:
         if self.claimed or self.unmoved is not None or not self.tries.count:
             return False
         if self.origin is None:
-            dead = replace(self._part("dead"), min_mod_revision=self.tries.mod_revision)
+            dead = replace(self._part(DEAD), min_mod_revision=self.tries.mod_revision)
         else:
             dead = Get(self._store.dead_key(self.origin.priority, self._id), revision=self._revision)
         return await self._find([dead]) is not None
 
-    def _part(self, name: str) -> Get:
-        return Get(f"{self._store.base}{name}/", range_end=f"{self._store.base}{name}0", revision=self._revision)
+    def _part(self, segment: str) -> Get:
+        return Get(
+            self._store.base + segment, range_end=segment_end(self._store.base + segment), revision=self._revision
+        )
 
     async def _find(self, parts: list[Get]) -> KeyValue | None:
         for part in parts:

@@ -43,8 +43,22 @@ from recipes.client.txn import Compare, CreateRevision
 from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
+from recipes.jobs.queue.keys import (
+    BOOKMARK,
+    CLAIMS,
+    DEAD,
+    DELAYED,
+    IDLE_CONSUMERS,
+    READY,
+    TRIES,
+    VOIDED,
+    queue_base,
+    segment_end,
+)
 
 logger = logging.getLogger("recipes.queue.store")
+
+_READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYED, CLAIMS))
 
 ID_BYTES = 8
 """Random bytes in an item's id."""
@@ -84,11 +98,6 @@ class Origin:
 
 
 _ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{{2 * ID_BYTES}}}")
-
-
-def id_in(key: str) -> str:
-    """Return the id of the item that a key is about."""
-    return key.rpartition("/")[2]
 
 
 class ItemPosition(NamedTuple):
@@ -173,11 +182,11 @@ class QueueStore:
         self.name = name
         self.max_tries = max_tries
         self.retry_delay = retry_delay
-        self.base = f"queues/{name}/"
+        self.base = queue_base(name)
         self.kept = Expiry(client, keep)
-        self.bookmark_key = f"{self.base}skip"
-        self.fence_key = f"{self.base}voided/puts"
-        self.in_use = (f"{self.base}claims/", f"{self.base}waiting/")
+        self.bookmark_key = self.base + BOOKMARK
+        self.fence_key = f"{self.base}{VOIDED}puts"
+        self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
 
     # keys
 
@@ -189,23 +198,23 @@ class QueueStore:
 
     def ready_key(self, priority: int, revision: int, item_id: str) -> str:
         """Return the key of an item that may be handed out at once."""
-        return f"{self.base}ready/{priority:03d}/{revision:016d}/{item_id}"
+        return f"{self.base}{READY}{priority:03d}/{revision:016d}/{item_id}"
 
     def delayed_key(self, due_ms: int, priority: int, item_id: str) -> str:
         """Return the key of an item that has to wait."""
-        return f"{self.base}delayed/{due_ms:014d}/{priority:03d}/{item_id}"
+        return f"{self.base}{DELAYED}{due_ms:014d}/{priority:03d}/{item_id}"
 
     def dead_key(self, priority: int, item_id: str) -> str:
         """Return the key of a dead letter."""
-        return f"{self.base}dead/{priority:03d}/{item_id}"
+        return f"{self.base}{DEAD}{priority:03d}/{item_id}"
 
     def claim_key(self, item_id: str) -> str:
         """Return the key that says who works on an item."""
-        return f"{self.base}claims/{item_id}"
+        return f"{self.base}{CLAIMS}{item_id}"
 
     def tries_key(self, item_id: str) -> str:
         """Return the key that counts an item's tries."""
-        return f"{self.base}tries/{item_id}"
+        return f"{self.base}{TRIES}{item_id}"
 
     async def due_ms(self, delay: float) -> int:
         """Return when a delay that begins now is over, by the servers' time."""
@@ -213,12 +222,12 @@ class QueueStore:
 
     def voided_key(self, lease_id: int) -> str:
         """Return the key by which a consumer voids its claims that are still on their way."""
-        return f"{self.base}voided/{lease_id:x}"
+        return f"{self.base}{VOIDED}{lease_id:x}"
 
     def lane(self, key: str) -> str:
         """Return the prefix that an item's key shares with those of its priority, or with all delayed ones."""
         cut = len(self.base)
-        return key[: cut + len("ready/000/" if key.startswith("ready/", cut) else "delayed/")]
+        return key[: cut + len(f"{READY}000/" if key.startswith(READY, cut) else DELAYED)]
 
     def place(self, key: str, create_revision: int) -> ItemPosition | None:
         """Return where the item with a key stands; None if it is no key of an item."""
@@ -226,7 +235,7 @@ class QueueStore:
             kind, first, second, item_id = key[len(self.base) :].split("/")
             if not item_id:
                 return None
-            if kind == "ready":
+            if kind == READY[:-1]:
                 return ItemPosition(int(first), True, int(second), item_id, key, create_revision)
             return ItemPosition(int(second), False, int(first), item_id, key, create_revision)
         except ValueError:
@@ -252,8 +261,10 @@ class Arrivals(WatchSink):
 
     def __init__(self, client: Client, base: str) -> None:
         self._client = client
-        self._start = client.namespace + to_bytes(f"{base}claims/")
-        self._end = client.namespace + to_bytes(f"{base}ready0")  # "0" comes after "/": the parts up to ready/
+        self._start = client.namespace + to_bytes(base + CLAIMS)
+        self._end = client.namespace + to_bytes(
+            segment_end(base + READY)
+        )  # "0" comes after "/": the parts up to ready/
         self._cut = len(client.namespace) + len(base)
         self._subscription: Subscription | None = None
         self.changed = asyncio.Event()
@@ -285,8 +296,8 @@ class Arrivals(WatchSink):
             kind, _, rest = event.kv.key[self._cut :].partition(b"/")
             item_id = rest.rpartition(b"/")[2]
             if event.type == kv_pb2.Event.DELETE:
-                (unclaimed if kind == b"claims" else deleted).add(item_id)
-            elif kind in (b"ready", b"delayed"):
+                (unclaimed if kind == _CLAIMS else deleted).add(item_id)
+            elif kind in (_READY, _DELAYED):
                 self.changed.set()
         if unclaimed - deleted:
             self.changed.set()

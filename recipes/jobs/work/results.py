@@ -16,14 +16,15 @@ from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError, JobFailedError, NoResultError
 from recipes.jobs.queue.search import Search, find_key
 from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.work.keys import inboxes_range
 
 logger = logging.getLogger("recipes.work.results")
 
 
 async def inbox_with(pool: QueueStore, job_id: str, revision: int = 0, timeout: float | None = None) -> str | None:
     """Return the name of the worker in whose inbox a job is, None if it is in none."""
-    start = f"queues/{pool.name}@"
-    inboxes = Get(start, range_end=f"queues/{pool.name}A", revision=revision)  # "A" comes after "@"
+    start, end = inboxes_range(pool.name)
+    inboxes = Get(start, range_end=end, revision=revision)
     found = await find_key(pool.client, inboxes, job_id, timeout)
     return None if found is None else found.key.removeprefix(start).partition("/")[0]
 

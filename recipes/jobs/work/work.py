@@ -41,6 +41,7 @@ from recipes.jobs.queue.consumer import Consumer, Setbacks, give_back
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
 from recipes.jobs.queue.worker_loop import Slots
+from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
 from recipes.jobs.work.results import AwaitedResult, inbox_with
 from recipes.primitives.cache import Cache, CacheView
 from recipes.primitives.group import MemberFormat, Membership
@@ -104,13 +105,13 @@ class WorkJob(Job):
 
     @property
     def _progress_key(self) -> str:
-        return f"work/{self._pool}/progress/{self.id}"
+        return f"{POOLS}{self._pool}{PROGRESS}{self.id}"
 
     def _ending(self) -> Sequence[Operation]:
         return [Delete(self._progress_key)] if self._pool else []
 
     def _outcome(self) -> Sequence[Put]:
-        return [Put(f"work.results/{self._pool}/{self.id}", self._result)]
+        return [Put(results_prefix(self._pool) + self.id, self._result)]
 
     def _is_light(self) -> bool:
         return len(self._result) <= SHARED_RESULT_BYTES_MAX
@@ -237,8 +238,8 @@ class Work:
             InUseError: workers are running; nothing was deleted.
         """
         # Not all of "work/<name>/": a lock or other data of the application may have that name.
-        store, workers, progress = self.queue._store, f"work/{self.name}/workers/", f"work/{self.name}/progress/"
-        prefixes = (store.base, f"queues/{self.name}@", workers, progress, self._result_key(""))
+        store, workers, progress = self.queue._store, f"{POOLS}{self.name}{WORKERS}", f"{POOLS}{self.name}{PROGRESS}"
+        prefixes = (store.base, inboxes_range(self.name)[0], workers, progress, self._result_key(""))
         return await delete_unless_in_use(
             self._client,
             f"pool {self.name!r}",
@@ -329,7 +330,7 @@ class Work:
         )
 
     def _result_key(self, job_id: str) -> str:
-        return f"work.results/{self.name}/{job_id}"
+        return f"{results_prefix(self.name)}{job_id}"
 
     def __repr__(self) -> str:
         return f"Work({self.name!r})"
@@ -463,18 +464,18 @@ class WorkView(CacheView):
     """
 
     def __init__(self, client: Client, pool: str) -> None:
-        super().__init__(pool, Cache(client, f"work/{pool}"))
+        super().__init__(pool, Cache(client, POOLS + pool))
 
     @property
     def workers(self) -> dict[str, str]:
         """The workers that are there, by name, each with what it says about itself."""
-        found = (item for item in self._cache.values() if "/workers/" in item.key)
+        found = (item for item in self._cache.values() if WORKERS in item.key)
         return {item.key.rpartition("/")[2]: item.value.decode(errors="replace") for item in found}
 
     @property
     def jobs(self) -> list[Progress]:
         """The jobs under way, in the order of their ids."""
-        found = (_progress(item) for item in self._cache.values() if "/progress/" in item.key)
+        found = (_progress(item) for item in self._cache.values() if PROGRESS in item.key)
         return [progress for progress in found if progress is not None]
 
 
@@ -485,7 +486,7 @@ def _name(what: str, name: str) -> str:
 
 
 def _format() -> MemberFormat:
-    return MemberFormat("work/", "/workers/")
+    return MemberFormat(POOLS, WORKERS)
 
 
 def _progress(item: KeyValue) -> Progress | None:

@@ -30,6 +30,7 @@ from recipes.client.session import Session
 from recipes.client.txn import Compare, ModRevision, Put
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks.election import Election, Leadership
+from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
 
 logger = logging.getLogger("recipes.partitioner.dealer")
 
@@ -142,7 +143,7 @@ class Dealer:
 
     async def lead(self, session: Session, member: str) -> None:
         """Lead whenever elected, as long as the session lives."""
-        election = Election(self._client, f"{self._base}leader", session=session)
+        election = Election(self._client, self._base + LEADER, session=session)
         while True:
             leadership = await election.campaign(member)
             try:
@@ -161,7 +162,7 @@ class Dealer:
             leadership.check()
 
     async def _deal_as_stand_in(self, member: str, _: list[str]) -> None:
-        prefix = f"{self._base}members/"
+        prefix = self._base + MEMBERS
         while True:
             found = await self._client.range(prefix, prefix=True, keys_only=True)
             members = [item.key.removeprefix(prefix) for item in found]
@@ -172,7 +173,7 @@ class Dealer:
     async def _on_changes(self, delay: float, act: Callable[[list[str]], Awaitable[None]]) -> None:
         """Call ``act(members)`` some time after the beginning, and after a member comes or goes."""
         changed = asyncio.Event()
-        prefix = to_bytes(f"{self._base}members/")
+        prefix = to_bytes(self._base + MEMBERS)
         cut = len(self._client.namespace) + len(prefix)
         members = Mirror(
             self._client, prefix, on_change=lambda _: changed.set(), on_failed=self._on_failed, resumes=False
@@ -196,7 +197,7 @@ class Dealer:
 
     async def _deal(self, members: list[str], guard: Compare) -> bool:
         """Write an assignment for the members, if another one is needed; return False if a condition failed."""
-        key = f"{self._base}assignment"
+        key = self._base + ASSIGNMENT
         item = await self._client.get(key)
         before = Assignment()
         if item is not None:

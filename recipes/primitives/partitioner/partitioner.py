@@ -51,6 +51,7 @@ from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import Body
 from recipes.locks.wait_rules import agree_on_size
+from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignment, Dealer
 from recipes.primitives.partitioner.tasks import work_on_all
 
@@ -156,14 +157,14 @@ class Partitioner(Openable):
         self.partitions = whole_number("partitions", partitions, most=PARTITIONS_MAX)
         self.member = unique_owner(None if owner is None else plain_name("owner", owner))
         self._client = client
-        self._base = f"partitions/{name}/"
+        self._base = partitioner_base(name)
         self._ttl = ttl
         settle = duration("settle", settle, zero=True)
         self._dealer = Dealer(client, name, self._base, partitions, settle, self._fail)
         self._session = Session(client, ttl=ttl)
         self._mirror = Mirror(
             client,
-            to_bytes(f"{self._base}assignment"),
+            to_bytes(self._base + ASSIGNMENT),
             on_change=self._assigned,
             on_failed=self._fail,
             single=True,
@@ -311,7 +312,7 @@ class Partitioner(Openable):
 
     async def _claim(self, number: int, session: Session) -> None:
         """Wait in the queue of a partition until it is ours."""
-        contender = Contender(self._client, f"{self._base}claims/{number}", session, self.member)
+        contender = Contender(self._client, f"{self._base}{PARTITION_CLAIMS}{number}", session, self.member)
         try:
             if not await contender.enter():
                 await contender.wait_until_first()
@@ -353,10 +354,10 @@ class Partitioner(Openable):
         session = self._session = Session(self._client, ttl=self._ttl)
         await session.open()
         await agree_on_size(
-            self._client, to_bytes(f"{self._base}count"), self.partitions, f"group {self.name!r} of partitions"
+            self._client, to_bytes(self._base + COUNT), self.partitions, f"group {self.name!r} of partitions"
         )
         # Repeating this after an unknown outcome is right: it writes what is meant to be there now.
-        result = await self._client.put(f"{self._base}members/{self.member}", "", lease=session)
+        result = await self._client.put(f"{self._base}{MEMBERS}{self.member}", "", lease=session)
         self._joined_at = result.revision
         self._missing.clear()
 
@@ -402,7 +403,7 @@ class Partitioner(Openable):
 
     async def _removed(self) -> None:
         """Return when this member's key is not there any more; looked up when an assignment leaves it out."""
-        key = f"{self._base}members/{self.member}"
+        key = f"{self._base}{MEMBERS}{self.member}"
         while True:
             await self._missing.wait()
             self._missing.clear()

@@ -26,6 +26,7 @@ from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
 from recipes.errors import AcquireTimeoutError, ClientError
+from recipes.primitives.keys import RATE_LIMITS
 from recipes.primitives.rate_limiter.shares import Allowance, Demand, SettledShare, fair_share
 
 logger = logging.getLogger("recipes.ratelimiter")
@@ -71,7 +72,7 @@ class RateLimiter(Openable):
         tell_after_fork(self)
 
     def _begin(self) -> None:
-        self._key = f"limits/{self.name}/{unique_owner()}"
+        self._key = f"{RATE_LIMITS}{self.name}/{unique_owner()}"
         self._mirror: Mirror | None = None
         self._session: Session | None = None
         self._staying: asyncio.Task[None] | None = None
@@ -281,7 +282,7 @@ class RateLimiter(Openable):
             if self._staying is None:
                 self._mirror = Mirror(
                     self._client,
-                    f"limits/{self.name}/".encode(),
+                    f"{RATE_LIMITS}{self.name}/".encode(),
                     on_change=self._keys_changed,
                     on_failed=self._keys_failed,
                     resumes=False,

@@ -26,7 +26,8 @@ from recipes.client.txn import Compare, Delete, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.offsets import Aside
-from recipes.pubsub.subscriber import Message, Span, TopicKeys
+from recipes.pubsub.keys import Span, TopicKeys
+from recipes.pubsub.subscriber import Message
 
 LETTER_BYTES_MAX = 1200 * 1024
 """Bytes of the letters in one txn; servers accept requests of 1.5 MiB."""

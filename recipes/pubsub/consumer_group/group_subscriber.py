@@ -40,10 +40,12 @@ from recipes.client.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.errors import ClientError, RecipeError
+from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import Partition, Partitioner
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.consumer_group.shard import Shard, ShardSettings
-from recipes.pubsub.subscriber import Message, Resync, TopicKeys
+from recipes.pubsub.keys import BEGIN, TopicKeys
+from recipes.pubsub.subscriber import Message, Resync
 
 logger = logging.getLogger("recipes.groupsubscriber")
 
@@ -420,7 +422,7 @@ class GroupSubscriber(Openable):
             self._client,
             f"group {self.group!r} of topic {self._keys.name!r}",
             [Delete(prefix, prefix=True) for prefix in (self._base, partitions, *self._keys.dead_letters(self.group))],
-            in_use=[f"{partitions}members/"],
+            in_use=[partitions + MEMBERS],
             force=force,
             timeout=timeout,
         )
@@ -454,7 +456,7 @@ class GroupSubscriber(Openable):
 
     async def _find_begin(self) -> int:
         """Return the offset after which the group begins, and write down which it is if nobody did."""
-        begin = f"{self._base}begin"
+        begin = self._base + BEGIN
         result = await self._client.txn(
             when=[CreateRevision(begin) == 0],
             then=[Put(begin, "oldest" if self._replay else "new")],

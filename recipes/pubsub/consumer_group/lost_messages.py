@@ -25,8 +25,9 @@ from recipes.client.client import Client
 from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
+from recipes.primitives.keys import COUNT
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import BEGIN, TopicKeys
 
 logger = logging.getLogger("recipes.groupsubscriber.losses")
 
@@ -115,7 +116,7 @@ async def _progress(client: Client, keys: TopicKeys, revision: int) -> dict[str,
     groups = {}
     for begin in found:
         group, _, rest = begin.key.removeprefix(keys.groups).partition("/")
-        if rest != "begin" or (count := await client.get(f"{keys.partitions(group)}count")) is None:
+        if rest != BEGIN or (count := await client.get(keys.partitions(group) + COUNT)) is None:
             continue
         start = ShardProgress(0 if begin.value == b"oldest" else begin.create_revision)
         with suppress(ValueError):  # another program's key; ``kvctl topics`` names it

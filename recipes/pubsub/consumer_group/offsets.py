@@ -39,7 +39,8 @@ from types import MappingProxyType
 
 from bitarray.util import sc_decode, sc_encode, zeros
 
-from recipes.pubsub.subscriber import KEY_DIGITS, Message
+from recipes.pubsub.keys import KEY_DIGITS
+from recipes.pubsub.subscriber import Message
 
 LEFT_MAX = 1000
 """Messages of a shard that are in hand, fail or wait behind such a one, before the shard waits: 4 KiB of the record."""

@@ -32,7 +32,8 @@ from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, DeadLetters
 from recipes.pubsub.consumer_group.lost_messages import count_handled_late, fold_expired
 from recipes.pubsub.consumer_group.offsets import Aside, Backlog, ShardProgress
-from recipes.pubsub.subscriber import Message, Resync, Subscriber, TopicKeys
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message, Resync, Subscriber
 
 logger = logging.getLogger("recipes.groupsubscriber.shard")
 

@@ -18,7 +18,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import KeyScan, sample_roles
 from recipes.inventory.timeline import Timeline
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_metrics import SECONDS, exporting
 

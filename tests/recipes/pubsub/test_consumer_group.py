@@ -27,7 +27,7 @@ from recipes import (
 from recipes._core import expiry
 from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_module
 from recipes.pubsub.consumer_group.shard import REVIVED_MAX
-from recipes.pubsub.subscriber import TopicKeys
+from recipes.pubsub.keys import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
 from tests.recipes.conftest import Connect, not_through_proxy
 

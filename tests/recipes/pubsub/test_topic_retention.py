@@ -15,8 +15,8 @@ from recipes import Client, GroupSubscriber, Once, Queue, Resync, Topic
 from recipes._core import expiry
 from recipes.pubsub import retention
 from recipes.pubsub.consumer_group.lost_messages import lost_count
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
-from recipes.pubsub.subscriber import TopicKeys
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
 

@@ -19,7 +19,7 @@ from recipes.ctl.sidecar.dns.listener import listening
 from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.ctl.sidecar.serving import require, until_stopped, when_reachable
 from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
-from recipes.formats import ROOT
+from recipes.discovery.keys import SERVICES
 
 _DOMAIN = re.compile(r"(?=.{1,128}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
@@ -64,7 +64,7 @@ def run(invocation: Invocation) -> None:
                     raise CommandError(EXIT_ERROR, f"cannot listen on {host}:{port}: {error.strerror}") from None
             view = SteadyView(client, lambda changes, _: update(changes))
             stack.push_async_callback(view.close)
-            update(await when_reachable(lambda: view.read(Selection(ROOT, True))))
+            update(await when_reachable(lambda: view.read(Selection(SERVICES, True))))
             invocation.line(f"Answering for *.service.{domain} at {', '.join(places)}")
             invocation.stdout.flush()
             tell_ready()

@@ -28,8 +28,9 @@ from recipes.config.syntax import Ambiguous, Loader
 from recipes.ctl.sidecar.backends import Backend, ResolvedBackend, read_backend, scale_weights, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.view import Selection
+from recipes.discovery.keys import SERVICES
 from recipes.errors import DeadlineExceededError, UnavailableError
-from recipes.formats import ROOT, Native
+from recipes.formats import Native
 
 logger = logging.getLogger(__name__)
 
@@ -184,7 +185,7 @@ class FileRenderer:
         return list(found)
 
     def _services(self, *, allow_empty: bool = False) -> list[str]:
-        records = self._read(Selection(ROOT, True))
+        records = self._read(Selection(SERVICES, True))
         names = {service_of(key) for key, value in records.items() if read_backend(key, value)}
         return self._guard("services()", sorted(names - {""}), allow_empty)
 

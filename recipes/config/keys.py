@@ -1,0 +1,26 @@
+"""Key layout of a configuration: suffixes of its own key, which can be any key. See :mod:`recipes.config`."""
+
+from __future__ import annotations
+
+HISTORY = "@history/"
+SCHEMA = "@schema"
+STAGED = "@staged"
+REFUSED = "@refused/"
+
+CONFIG_PATTERN = rf"{REFUSED}(?P<refused>.+)\Z|@(?P<marks>{SCHEMA[1:]}|{STAGED[1:]}|{HISTORY[1:]}[^/]+)\Z"
+"""Matches the suffix of a configuration's auxiliary keys."""
+
+
+def schema_key(key: str) -> str:
+    """Return the key of a configuration's schema."""
+    return key + SCHEMA
+
+
+def refusals_prefix(key: str) -> str:
+    """Return the prefix of a configuration's rejection reports; the instance name and the pid follow."""
+    return key + REFUSED
+
+
+def last_good_key(key: str) -> str:
+    """Return the key of the last good version, which running processes use. It is deleted with the reports."""
+    return f"{key}{REFUSED}@last-good"

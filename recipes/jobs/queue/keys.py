@@ -1,0 +1,48 @@
+"""Key layout of a queue: ``queues/<name>/<segment>...``. :mod:`recipes.jobs.queue.store` describes each segment."""
+
+from __future__ import annotations
+
+from recipes.locks.keys import CONTENDER_PATTERN
+
+QUEUES = "queues/"
+
+READY = "ready/"
+DELAYED = "delayed/"
+CLAIMS = "claims/"
+TRIES = "tries/"
+DEAD = "dead/"
+IDLE_CONSUMERS = "waiting/"
+ADMITTED = "admitted/"
+VOIDED = "voided/"
+BOOKMARK = "skip"
+
+COUNTED_SEGMENTS = (READY, DELAYED, CLAIMS, DEAD, IDLE_CONSUMERS)
+"""The segments that a queue's statistics count, in the order of the counts."""
+
+QUEUE_PATTERNS = {
+    QUEUES: rf"/{READY}(?P<ready>\d{{3}}/\d{{16}}/[^/]+)|/{DELAYED}(?P<delayed>\d{{14}}/\d{{3}}/[^/]+)"
+    rf"|/{DEAD}(?P<dead>\d{{3}}/[^/]+)|/{CLAIMS}(?P<claims>[^/]+)|/{IDLE_CONSUMERS}(?P<waiting>{CONTENDER_PATTERN})"
+    rf"|/{VOIDED}(?P<voided>{CONTENDER_PATTERN})|/{TRIES}(?P<tries>[^/]+)"
+}
+"""By root: matches what follows ``<root><name>``."""
+
+QUEUE_ITEM_PATTERN = rf"(.*{QUEUES}[^/]+/)(?:(?:{READY}|{DELAYED})\d+/\d+/|{TRIES})([^/]+)"
+"""Matches the keys that an ack deletes along with the claim. The groups are the queue's prefix and the item id."""
+
+QUEUE_BOOKKEEPING = rf"{QUEUES}[^/]+/(?:(?:{READY}|{DELAYED}|{DEAD})\d+/|{TRIES}|{ADMITTED}|{VOIDED})"
+"""Matches the keys that a queue moves or overwrites in normal operation."""
+
+
+def queue_base(name: str) -> str:
+    """Return the prefix of all keys of a queue."""
+    return f"{QUEUES}{name}/"
+
+
+def segment_end(prefix: str) -> str:
+    """Return the range end of a prefix that ends in a slash."""
+    return prefix[:-1] + "0"
+
+
+def id_in(key: str) -> str:
+    """Return the item id in a key."""
+    return key.rpartition("/")[2]

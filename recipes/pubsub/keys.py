@@ -1,0 +1,135 @@
+"""Key layout of topics and their consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeAlias
+
+from kvserver.proto.conventions import prefix_end
+from recipes.client.key_ranges import to_bytes
+from recipes.primitives.keys import partitioner_base
+
+if TYPE_CHECKING:
+    from recipes.client.types import KeyValue
+
+TOPICS = "topics/"
+FLOORS = "topics.floor/"
+BUCKETS = "topics.buckets/"
+CONSUMER_GROUPS = "topics.groups/"
+DEAD_LETTERS = "topics.dead/"
+DEAD_VALUES = "topics.dead.values/"
+REVIVED = "topics.revived/"
+
+# Under a consumer group's prefix:
+SHARDS = "shards/"
+LOST = "lost"
+BEGIN = "begin"
+
+KEY_DIGITS = 8
+"""A message id starts with this many hex digits of the hash of its key. They determine its shard."""
+
+HASHES = 16**KEY_DIGITS
+
+TOPIC_PATTERNS = {
+    TOPICS: r"/(?P<messages>[0-9a-f]{8}.*)",
+    FLOORS: r"(?P<floor>)",
+    CONSUMER_GROUPS: rf"/(?P<shards>[^/]+/{SHARDS}\d{{1,9}})|/(?P<lost>[^/]+)/{LOST}",
+    BUCKETS: r"/(?P<policy>policy)/live",
+    DEAD_LETTERS: r"/(?P<dead>[^/]+/.+)",
+}
+"""By root: matches what follows ``<root><topic>``."""
+
+TOPIC_BOOKKEEPING = rf"{TOPICS}[^/]+/[0-9a-f]{{8}}[^/]+-\d{{2,3}}\Z|" + "|".join(
+    root.replace(".", r"\.") for root in (FLOORS, BUCKETS, CONSUMER_GROUPS, DEAD_LETTERS, DEAD_VALUES, REVIVED)
+)
+"""Matches the keys that a topic trims, moves or overwrites in normal operation."""
+
+Span: TypeAlias = tuple[bytes, bytes]
+"""A half-open key range."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicKeys:
+    """The keys of one topic, relative to the client's namespace."""
+
+    name: str
+
+    @property
+    def messages(self) -> str:
+        """The prefix of the messages."""
+        return f"{TOPICS}{self.name}/"
+
+    @property
+    def floor(self) -> str:
+        """The key that stores the highest trimmed offset."""
+        return f"{FLOORS}{self.name}"
+
+    @property
+    def buckets(self) -> str:
+        """The prefix of the time buckets."""
+        return f"{BUCKETS}{self.name}/"
+
+    def bucket(self, lease_id: int) -> str:
+        """Return the key that is written with each message of a time bucket."""
+        return f"{self.buckets}{lease_id:x}"
+
+    @property
+    def policy(self) -> str:
+        """The key with the retention limits. Existing roles cover it, and earlier releases see a live bucket."""
+        return f"{self.buckets}policy/live"
+
+    @property
+    def groups(self) -> str:
+        """The prefix of all consumer groups."""
+        return f"{CONSUMER_GROUPS}{self.name}/"
+
+    def group(self, group: str) -> str:
+        """Return the prefix of a consumer group."""
+        return f"{self.groups}{group}/"
+
+    def shard(self, group: str, number: int) -> str:
+        """Return the key that stores a group's progress in a shard."""
+        return f"{self.group(group)}{SHARDS}{number:04d}"
+
+    def lost(self, group: str) -> str:
+        """Return the key that counts the messages a group lost to retention."""
+        return self.group(group) + LOST
+
+    def partitioner(self, group: str) -> str:
+        """Return the name of the partitioner that assigns shards to a group's members."""
+        return f"{self.name}@{group}"
+
+    def partitions(self, group: str) -> str:
+        """Return the prefix of a group's partitioner."""
+        return partitioner_base(self.partitioner(group))
+
+    def dead_letters(self, group: str = "") -> tuple[str, str, str]:
+        """Return the prefixes of dead letters, their large values and revived messages, for one group or for all."""
+        rest = f"{self.name}/{group}/" if group else f"{self.name}/"
+        return DEAD_LETTERS + rest, DEAD_VALUES + rest, REVIVED + rest
+
+    def span(self, shard: int = 0, shards: int = 1) -> Span:
+        """Return the key range of a shard's messages.
+
+        >>> TopicKeys("t").span(1, 2)
+        (b'topics/t/80000000', b'topics/t0')
+        """
+        prefix = to_bytes(self.messages)
+        first = b"%08x" % (HASHES * shard // shards) if shard else b""
+        end = prefix + b"%08x" % (HASHES * (shard + 1) // shards) if shard + 1 < shards else prefix_end(prefix)
+        return prefix + first, end
+
+    def gone(self, floor: KeyValue | None, buckets: Iterable[KeyValue]) -> int:
+        """Return the highest offset that was trimmed or has expired, or 0.
+
+        Args:
+            floor: The topic's floor key.
+            buckets: All time bucket keys; see :mod:`recipes.pubsub.retention`.
+        """
+        return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
+
+    def expired(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
+        """Return the time buckets whose messages have expired, given all time bucket keys."""
+        items = {item.key: item for item in buckets}
+        return [item for key, item in items.items() if not key.endswith("/live") and f"{key}/live" not in items]

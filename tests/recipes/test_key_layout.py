@@ -1,0 +1,31 @@
+"""Each key root is spelled once, in the ``keys.py`` of its recipe."""
+
+import ast
+import re
+from pathlib import Path
+
+import recipes
+
+PACKAGE = Path(recipes.__file__).parent
+ROOT = re.compile(
+    r"(?<![\w/-])(services|queues|work|topics|fires|once|partitions|groups|limits)(\.[a-z.]+)?/"
+    r"|@(history|schema|staged|refused)"
+)
+ALLOWED = {
+    ("formats.py", "services/"),  # part of the public record format; discovery/keys.py imports it
+    ("primitives/double_barrier.py", "groups/"),  # a segment under the barrier's name, not the root
+}
+
+
+def test_key_roots_are_spelled_only_in_keys_modules() -> None:
+    found = set()
+    for path in PACKAGE.rglob("*.py"):
+        name = path.relative_to(PACKAGE).as_posix()
+        if path.name == "keys.py" and not name.startswith("console/"):
+            continue
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes):
+                text = node.value if isinstance(node.value, str) else node.value.decode("latin-1")
+                if " " not in text and ROOT.search(text):  # prose may mention a root
+                    found.add((name, text))
+    assert found == ALLOWED
