@@ -1,23 +1,23 @@
-"""How the record of an instance is written: our own way, and two that others read and write.
+"""Storage formats for service instance records: the native format, and two for interoperability.
 
 ===============  ============================  =====================================================================
 format           key                           value, JSON
 ===============  ============================  =====================================================================
 ``native``       ``services/<service>/<id>``   ``address``, ``metadata``, ``weight``, ``tags``, ``version``,
-                                               ``status``, and ``wish`` while there is one
+                                               ``status``, and ``wish`` if set
 ``grpc-naming``  ``<service>/<id>``            ``Op`` (0), ``Addr``, ``Metadata``: what Go's ``naming/endpoints``
                                                manager writes and its gRPC resolver reads (``etcd:///<service>``)
-``skydns``       ``/skydns/<domain>/<id>``     ``host``, ``port``, ``weight``, ``ttl``: what CoreDNS answers A, AAAA and
-                                               SRV questions with; the domain's labels stand in reverse
-                 ``/skydns/<domain>/_<id>``    ``text``, ``ttl``: what CoreDNS answers TXT questions with, for an
-                                               instance whose metadata has ``text``
+``skydns``       ``/skydns/<domain>/<id>``     ``host``, ``port``, ``weight``, ``ttl``: served by CoreDNS for A, AAAA
+                                               and SRV queries; the domain's labels are reversed
+                 ``/skydns/<domain>/_<id>``    ``text``, ``ttl``: served for TXT queries, if the
+                                               instance's metadata has ``text``
 ===============  ============================  =====================================================================
 
-The readers of the last two take every record for an instance that wants calls. So there an instance that is draining or
-down has no record at all. What a format has no place for is left out: ``skydns`` keeps of the metadata only ``text``.
+Consumers of the last two formats treat every record as an instance that is up, so draining and down instances have no
+record. Fields that a format cannot represent are dropped: ``skydns`` keeps only the ``text`` key of the metadata.
 
-Keys are below the client's namespace; a resolver or a DNS server looks for them at the top, so give them a client
-without one.
+Keys are stored under the client's namespace. Resolvers and DNS servers read from the root of the keyspace, so use a
+client without a namespace for them.
 """
 
 from __future__ import annotations
@@ -33,54 +33,54 @@ import orjson
 from recipes._base.instance import Instance, Status
 
 ROOT = "services/"
-"""What the keys of all registrations in our own format begin with."""
+"""The key prefix of all records in the native format."""
 
 SKYDNS_WEIGHT = 100
-"""The weight that CoreDNS takes for a record without one; our 1.0."""
+"""CoreDNS's default weight. It corresponds to an instance weight of 1.0."""
 
 
 class NoInstanceRecordError(ValueError):
-    """A record that belongs beside the instances, and is none itself."""
+    """The key holds an auxiliary record, such as a TXT record, instead of an instance."""
 
 
 FormatName: TypeAlias = Literal["native", "grpc-naming", "skydns"]
 
 
 class Format(Protocol):
-    """Writes and reads the records of instances."""
+    """Encodes and decodes service instance records."""
 
     def prefix(self, service: str) -> str:
-        """Return what the keys of a service's instances begin with; the instance's id follows.
+        """Return the key prefix of a service. The instance ID is appended to it.
 
         Raises:
-            ValueError: the format cannot have a service of this name.
+            ValueError: The service name is not valid in this format.
         """
         ...
 
     def encode(self, instance: Instance, ttl: int) -> bytes | None:
-        """Return the value of an instance's key; None when the instance is not to have one now.
+        """Return the value to store for an instance, or None if it should have no record.
 
         Args:
-            instance: The instance.
-            ttl: Seconds for which the record holds.
+            instance: The instance to encode.
+            ttl: The record's time to live in seconds.
 
         Raises:
-            ValueError: the format cannot say this.
+            ValueError: The format cannot represent the instance.
         """
         ...
 
     def decode(self, service: str, instance_id: str, value: bytes) -> Instance:
-        """Read the value of an instance's key.
+        """Decode a stored value into an instance.
 
         Raises:
-            NoInstanceRecordError: the record belongs beside the instances, and is none itself.
-            ValueError: the value is no record of an instance; the message says what is wrong.
+            NoInstanceRecordError: The value is an auxiliary record, not an instance.
+            ValueError: The value is not a valid instance record.
         """
         ...
 
 
 class Native:
-    """Our own format; readers ignore fields they do not know, and take the defaults for those that are missing."""
+    """The default record format. Readers ignore unknown fields and use defaults for missing ones."""
 
     def prefix(self, service: str) -> str:
         """Return ``services/<service>/``.
@@ -89,7 +89,7 @@ class Native:
         'services/payments/'
         """
         if not service or "/" in service:
-            raise ValueError(f"service name {service!r}: give a name without slashes")
+            raise ValueError(f"service name {service!r}: must be a non-empty name without slashes")
         return f"{ROOT}{service}/"
 
     def encode(self, instance: Instance, ttl: int) -> bytes | None:
@@ -100,7 +100,7 @@ class Native:
         return orjson.dumps(record, option=orjson.OPT_SORT_KEYS)
 
     def decode(self, service: str, instance_id: str, value: bytes) -> Instance:
-        """Read a record."""
+        """Decode a record into an instance."""
         record = _object(value)
         status, wish = (record.get(name) for name in ("status", "wish"))
         instance = _instance(service, instance_id, record.get("address"), record, Status(str(status or "up")))
@@ -110,8 +110,8 @@ class Native:
 class GrpcNaming:
     """The format of Go's ``go.etcd.io/etcd/client/v3/naming/endpoints``.
 
-    ``Metadata`` is a text or null, since Go's gRPC compares it with ``==`` and panics at an object (etcd #19700); the
-    text is JSON with the fields of our own format.
+    ``Metadata`` is a string or null, because Go's gRPC compares it with ``==`` and panics on an object (etcd #19700).
+    The string holds the native format's fields as JSON.
     """
 
     def prefix(self, service: str) -> str:
@@ -121,7 +121,7 @@ class GrpcNaming:
         'prod/payments/'
         """
         if not service.strip("/") or service != service.strip("/"):
-            raise ValueError(f"service name {service!r}: give a name that neither begins nor ends with a slash")
+            raise ValueError(f"service name {service!r}: must not be empty, or start or end with a slash")
         return f"{service}/"
 
     def encode(self, instance: Instance, ttl: int) -> bytes | None:
@@ -133,65 +133,65 @@ class GrpcNaming:
         if instance.status is not Status.UP:
             return None
         details = _details(instance)
-        told = None
+        encoded = None
         if details != _details(Instance("", "", "-")):
-            told = orjson.dumps(details, option=orjson.OPT_SORT_KEYS).decode()
-        return orjson.dumps({"Op": 0, "Addr": instance.address, "Metadata": told})
+            encoded = orjson.dumps(details, option=orjson.OPT_SORT_KEYS).decode()
+        return orjson.dumps({"Op": 0, "Addr": instance.address, "Metadata": encoded})
 
     def decode(self, service: str, instance_id: str, value: bytes) -> Instance:
-        """Read an update; an object or text that another program wrote as ``Metadata`` becomes our metadata."""
+        """Decode an update. ``Metadata`` written by another program, object or string, becomes instance metadata."""
         record = _object(value)
         if record.get("Op"):
             raise ValueError("the record is a deletion (Op 1)")
-        told = record.get("Metadata")
+        encoded = record.get("Metadata")
         details: dict[str, object] = {}
-        if isinstance(told, dict):
-            details = {"metadata": told}
-        elif told is not None:
-            details = {"metadata": {"metadata": told}}
-            if isinstance(told, str) and told.startswith("{"):
+        if isinstance(encoded, dict):
+            details = {"metadata": encoded}
+        elif encoded is not None:
+            details = {"metadata": {"metadata": encoded}}
+            if isinstance(encoded, str) and encoded.startswith("{"):
                 try:
-                    details = _object(told.encode())
+                    details = _object(encoded.encode())
                 except ValueError:
-                    pass  # a text that only looks like JSON
+                    pass  # a string that only looks like JSON
         return _instance(service, instance_id, record.get("Addr"), details, Status.UP)
 
 
 class SkyDns:
-    """The format of CoreDNS's ``etcd`` plugin, and of SkyDNS before it.
+    """The format of CoreDNS's ``etcd`` plugin and its predecessor SkyDNS.
 
-    CoreDNS takes a record with an IP address for A or AAAA, one with a host name for CNAME, and only one without either
-    for TXT; a host name together with a text is in no answer. So the text of an instance has a record of its own.
+    CoreDNS serves a record with an IP address as A or AAAA, one with a host name as CNAME, and one with neither as TXT.
+    Text in a record with a host name is never served, so an instance's text is stored in a separate record.
 
     Args:
-        path: The plugin's ``path``.
+        path: The plugin's ``path`` setting.
     """
 
     def __init__(self, path: str = "/skydns") -> None:
         self._path = path.strip("/")
 
     def prefix(self, service: str) -> str:
-        """Return the key of a domain.
+        """Return the key prefix of a domain.
 
         >>> SkyDns().prefix("payments.example.local")
         '/skydns/local/example/payments/'
         """
         labels = service.rstrip(".").lower().split(".")
         if not all(labels) or "/" in service:
-            raise ValueError(f"service name {service!r}: give a domain name, for example 'payments.example.local'")
+            raise ValueError(f"service name {service!r}: must be a domain name, for example 'payments.example.local'")
         return "/" + "/".join((self._path, *reversed(labels))) + "/"
 
     def label(self, instance_id: str) -> str:
-        """Return an instance's id as part of a domain name: in small letters, which CoreDNS makes of every question.
+        """Return an instance ID as a DNS label. It is lowercased because CoreDNS lowercases every query.
 
         Raises:
-            ValueError: it cannot be part of a domain name.
+            ValueError: The ID is not a valid DNS label.
 
         >>> SkyDns().label("Web-1")
         'web-1'
         """
         if not instance_id or not all(part.isalnum() for part in instance_id.split("-")):
-            raise ValueError(f"instance id {instance_id!r}: it becomes part of a domain name, give letters and digits")
+            raise ValueError(f"instance id {instance_id!r}: becomes part of a domain name, so use letters and digits")
         return instance_id.lower()
 
     def encode(self, instance: Instance, ttl: int) -> bytes | None:
@@ -207,18 +207,18 @@ class SkyDns:
         record: dict[str, object] = {"host": host}
         if port:
             record["port"] = port
-        # Without a ttl CoreDNS would take the lease's id for one.
+        # Without a ttl, CoreDNS would use the lease ID as the TTL.
         record |= {"weight": max(1, round(instance.weight * SKYDNS_WEIGHT)), "ttl": ttl}
         if text := instance.metadata.get("text"):
-            if _is_ip(host):  # older programs look for it here; CoreDNS does not mind
+            if _is_ip(host):  # earlier releases read it here; harmless to CoreDNS
                 record["text"] = text
-            record["metadata"] = {"text": text}  # CoreDNS passes it over
+            record["metadata"] = {"text": text}  # ignored by CoreDNS
         return orjson.dumps(record)
 
     def encode_text(self, instance: Instance, ttl: int) -> tuple[str, bytes | None]:
-        """Return the key below the service's prefix, and the value, of the record that answers TXT questions.
+        """Return the key (relative to the service prefix) and value of the instance's TXT record.
 
-        The value is None when the instance has no text, or is not to be found now.
+        The value is None if the instance has no text or is not up.
 
         >>> instance = Instance("payments.example.local", "a", "10.0.0.5", {"text": "v=1"})
         >>> SkyDns().encode_text(instance, 10)
@@ -229,11 +229,11 @@ class SkyDns:
         return f"_{instance.id}", orjson.dumps({"text": text, "ttl": ttl}) if has_record else None
 
     def decode(self, service: str, instance_id: str, value: bytes) -> Instance:
-        """Read a record."""
+        """Decode a record into an instance."""
         record = _object(value)
         host, port, weight, text = (record.get(name) for name in ("host", "port", "weight", "text"))
         if not host and text:
-            raise NoInstanceRecordError("the record answers TXT questions")
+            raise NoInstanceRecordError("the record is a TXT record")
         if not isinstance(host, str) or not host:
             raise ValueError("the record has no host")
         if port:
@@ -245,10 +245,10 @@ class SkyDns:
 
 
 def format_of(name: FormatName | Format) -> Format:
-    """Return the format of a name; a format is returned as it is.
+    """Return the format with the given name. A :class:`Format` object is returned unchanged.
 
     Raises:
-        ValueError: there is no such format.
+        ValueError: The name is unknown.
     """
     if not isinstance(name, str):
         return name
@@ -258,11 +258,11 @@ def format_of(name: FormatName | Format) -> Format:
         return GrpcNaming()
     if name == "skydns":
         return SkyDns()
-    raise ValueError(f'format={name!r}: give "native", "grpc-naming" or "skydns"')
+    raise ValueError(f'format={name!r}: must be "native", "grpc-naming" or "skydns"')
 
 
 def _details(instance: Instance) -> dict[str, object]:
-    """Return what our own format says beyond address and status."""
+    """Return the native format's fields other than address and status."""
     return {
         "metadata": dict(instance.metadata),
         "weight": instance.weight,
@@ -274,7 +274,7 @@ def _details(instance: Instance) -> dict[str, object]:
 def _object(value: bytes) -> dict[str, object]:
     record = orjson.loads(value)
     if not isinstance(record, dict):
-        raise ValueError("the record is no JSON object")
+        raise ValueError("the record is not a JSON object")
     return record
 
 
@@ -309,7 +309,7 @@ def _is_ip(host: str) -> bool:
 
 
 def _host_and_port(address: str) -> tuple[str, int]:
-    """Return the parts of an address, the port 0 when it has none.
+    """Split an address into host and port. The port is 0 if absent.
 
     >>> _host_and_port("10.0.0.5:80"), _host_and_port("[::1]:80"), _host_and_port("::1"), _host_and_port("db.local")
     (('10.0.0.5', 80), ('::1', 80), ('::1', 0), ('db.local', 0))
@@ -318,5 +318,5 @@ def _host_and_port(address: str) -> tuple[str, int]:
     if not colon or (":" in host and not host.endswith("]")):
         return address.strip("[]"), 0
     if not port.isdecimal() or not 0 < int(port) < 65536 or not host:
-        raise ValueError(f"address {address!r}: give host:port, for example '10.0.0.5:8443'")
+        raise ValueError(f"address {address!r}: expected host:port, for example '10.0.0.5:8443'")
     return host.strip("[]"), int(port)

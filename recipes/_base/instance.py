@@ -1,4 +1,4 @@
-"""One instance of a service, as programs see it; how an instance is stored is :mod:`recipes.formats`."""
+"""The service instance type. See :mod:`recipes.formats` for how it is stored."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from recipes._base.arguments import number
 
 
 class Status(StrEnum):
-    """Whether an instance wants calls."""
+    """The serving status of an instance. Only ``up`` instances receive new calls."""
 
     UP = "up"
     DRAINING = "draining"
-    """The instance finishes the calls it has and wants no new ones."""
+    """The instance finishes in-flight calls but accepts no new ones."""
     DOWN = "down"
 
     @classmethod
     def _missing_(cls, value: object) -> Status:
-        raise ValueError(f"status={value!r}: give one of {', '.join(cls)}")
+        raise ValueError(f"status={value!r}: must be one of {', '.join(cls)}")
 
     def at_most(self, other: Status) -> Status:
-        """Return the one of two that wants fewer calls.
+        """Return the more restrictive of two statuses.
 
         >>> str(Status.UP.at_most(Status.DRAINING)), str(Status.DOWN.at_most(Status.DRAINING))
         ('draining', 'down')
@@ -37,16 +37,16 @@ class Instance:
     """One instance of a service.
 
     Attributes:
-        service: The service's name.
-        id: The instance's id, unique within the service.
-        address: Where it is, for example ``10.0.0.5:8443``.
-        metadata: Texts about it.
-        weight: Its share of calls, relative to the others; above 0. To get no calls use ``status``.
-        tags: Words to choose it by.
-        version: The version of its software.
-        status: Whether it wants calls.
-        wish: The status that somebody asked for from outside, in the console; None when nobody did. The instance takes
-            it over, unless its program wants fewer calls still.
+        service: The service name.
+        id: The instance ID, unique within the service.
+        address: The network address, for example ``10.0.0.5:8443``.
+        metadata: Key-value labels.
+        weight: Relative load-balancing weight; must be positive. Use ``status`` to stop receiving calls.
+        tags: Tags that clients can filter by.
+        version: The software version.
+        status: ``up``, ``draining`` or ``down``.
+        wish: The status requested by an operator in the console, or None. The instance adopts it unless its own status
+            is more restrictive.
     """
 
     service: str
@@ -62,12 +62,12 @@ class Instance:
     def __post_init__(self) -> None:
         for name, text in (("service", self.service), ("instance_id", self.id), ("address", self.address)):
             if not isinstance(text, str):
-                raise TypeError(f"{name}={text!r}: give text")
+                raise TypeError(f"{name}={text!r}: must be a string")
         for name, text in self.metadata.items():
             if not isinstance(name, str) or not isinstance(text, str):
-                raise TypeError(f"metadata has {name!r}: {text!r}: give text for both")
+                raise TypeError(f"metadata has {name!r}: {text!r}: keys and values must be strings")
         if not self.address:
-            raise ValueError("address is empty: give where the instance can be reached, for example '10.0.0.5:8443'")
+            raise ValueError("address is empty: pass the instance's network address, for example '10.0.0.5:8443'")
         number("weight", self.weight)
 
     def __hash__(self) -> int:

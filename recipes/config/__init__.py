@@ -1,28 +1,27 @@
-"""Configuration that changes while programs run, and is always whole and valid.
+"""Hot-reloaded configuration with validation, history and canary rollouts.
 
-- ``hot``: :class:`~recipes.config.hot_config.HotConfig`, what an application reads; ``follower`` keeps it current, with
-  ``fallback`` for a start while nothing valid is in force;
-- ``store``: :class:`~recipes.config.store.ConfigStore`, what editors use: publishing, history, diff, rollback, staged
-  releases. It knows no model, so ``kvctl config`` uses it too; ``reader`` is its reading half;
-- ``records``, ``document``, ``binding``: what is stored, how documents are written, and how they become an instance of
-  the application's model; ``merging`` keeps what other versions of the model have;
-- ``reports``, ``schema``, ``fields``: what a program tells its editors, and what is checked with that.
+- ``hot_config``: :class:`~recipes.config.hot_config.HotConfig`, the application's API. ``reloader`` keeps it current;
+  ``fallback`` finds a version to start with when the active one is invalid;
+- ``store``: :class:`~recipes.config.store.ConfigStore`, the editing API: publish, history, diff, rollback and canary
+  rollouts. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its read operations;
+- ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
+  application's model; ``merging`` preserves fields used by other versions of the model;
+- ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation.
 
-Keys, below the client's namespace:
+Keys, under the client's namespace:
 
 ==============================  ========================================================================================
-``<key>``                       the document in force: JSON, YAML or TOML, nothing else, so every program can read it
-``<key>/<field>/<field>``       instead of it, with ``tree=True``: a key per field, with texts as values
-``<key>@history/<time>-<id>``   one entry a change: the document, who, when, why. Written in the txn that changes the
+``<key>``                       the active document: plain JSON, YAML or TOML, so any program can read it
+``<key>/<field>/<field>``       with ``tree=True``, instead of the document: one key per field, with string values
+``<key>@history/<time>-<id>``   one entry per change: document, author, time, reason. Written in the same txn as the
                                 document, so the entry's create revision is the document's version
-``<key>@staged``                a staged release, while there is one: document and rule in one key, so they come and go
-                                together
-``<key>@schema``                the JSON schema of a program's model, so that editors can check a document before
+``<key>@staged``                the canary rollout, if any: document and audience in one key, so they change atomically
+``<key>@schema``                the JSON schema of the application's model, for validation before publishing
 ``<key>@refused/<instance>/…``  why a process (by pid) rejected a version; every change deletes them all
-``<key>@refused/@last-good``    the version that they use instead, for processes that start meanwhile; every
-                                process that may report a refusal can write it
+``<key>@refused/@last-good``    the version those processes use instead, for newly started ones; writable by
+                                any process that may report a rejection
 ==============================  ========================================================================================
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a
-new version. A document that somebody just put, without an entry, is kept in the entry of the change that replaces it.
+new version. A document written with a plain put has no entry; it is saved in the entry of the change that replaces it.
 """

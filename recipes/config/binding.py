@@ -1,9 +1,9 @@
-"""Documents and keys as instances of the application's model, and back.
+"""Conversion between stored configurations and instances of the application's model.
 
-The model is a pydantic model or a dataclass. Its JSON schema says which fields are secrets: those of type
-``pydantic.SecretStr``, and any other marked ``Field(json_schema_extra={"writeOnly": True})``.
+The model is a pydantic model or a dataclass. Its JSON schema identifies the secret fields: those of type
+``pydantic.SecretStr`` or marked with ``Field(json_schema_extra={"writeOnly": True})``.
 
-Reading and writing run the application's validators: call them through ``call_user_code``.
+Reading and writing run the application's validators, so call them through ``call_user_code``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from recipes.config.document import (
     write_document,
 )
 from recipes.config.merging import carry_over, with_field
-from recipes.config.schema import ScalarNotes, as_meant, field_paths, unknown_fields, without_values
+from recipes.config.schema import ScalarNotes, coerce_scalars, field_paths, unknown_fields, without_values
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
@@ -42,15 +42,15 @@ Model = TypeVar("Model")
 
 
 @dataclass(frozen=True, slots=True)
-class Usable(Generic[Model]):
-    """A valid configuration.
+class LoadedConfig(Generic[Model]):
+    """A validated configuration.
 
     Attributes:
-        model: The configuration.
-        raw: What it was read from; empty for the default.
+        model: The model instance.
+        raw: The stored form; empty for the default.
         version: The revision at which it was written; 0 for the default.
-        unknown_fields: Fields that have no effect, each with the name that was probably meant, or "".
-        notes: Its doubtful YAML scalars.
+        unknown_fields: Maps each ignored field to the closest known name, or "".
+        notes: Warnings and errors about ambiguous YAML scalars.
     """
 
     model: Model
@@ -59,18 +59,18 @@ class Usable(Generic[Model]):
     unknown_fields: dict[str, str] = field(default_factory=dict)
     notes: ScalarNotes = field(default_factory=ScalarNotes)
 
-    def new_errors(self, before: Usable[Model] | None) -> list[str]:
-        """Return the errors among the notes that an earlier version did not have."""
+    def new_errors(self, before: LoadedConfig[Model] | None) -> list[str]:
+        """Return the ambiguous-scalar errors that ``before`` did not have."""
         return [note for note in self.notes.errors if before is None or note not in before.notes.errors]
 
 
 class Binding(Generic[Model]):
-    """Reads and writes one model.
+    """Parses and serializes configurations for one model.
 
     Args:
-        key: The configuration's key, for messages.
+        key: The configuration key, used in error messages.
         model: A pydantic model or a dataclass.
-        format: How the document is written; None for a tree of keys.
+        format: The document format, or None for a tree of keys.
     """
 
     def __init__(self, key: str, model: type[Model], format: DocumentFormat | None) -> None:
@@ -83,7 +83,7 @@ class Binding(Generic[Model]):
         """Return the validated configuration.
 
         Raises:
-            ConfigInvalidError: the document does not parse or validate; the error has places and reasons, no values.
+            ConfigInvalidError: Parsing or validation failed. The error gives field paths and reasons, never values.
         """
         try:
             if self._format is None:
@@ -102,36 +102,36 @@ class Binding(Generic[Model]):
                 reason = json_mistake(text) or reason
         except (ValueError, TypeError) as error:
             reason = str(error)
-        except Exception as error:  # a validator of the application's failed in its own way
+        except Exception as error:  # an application validator raised some other exception
             reason = f"{type(error).__name__}: {error}"
-        raise ConfigInvalidError(f"{self._key} is no valid {self._name}: {reason}", reason=reason)
+        raise ConfigInvalidError(f"{self._key} is not a valid {self._name}: {reason}", reason=reason)
 
-    def load(self, raw: Raw, version: int) -> Usable[Model]:
-        """Return the validated configuration together with what in it is probably a mistake.
+    def load(self, raw: Raw, version: int) -> LoadedConfig[Model]:
+        """Return the validated configuration with its unknown fields and ambiguous scalars.
 
         Raises:
-            ConfigInvalidError: the document does not parse or validate.
+            ConfigInvalidError: Parsing or validation failed.
         """
         model, plain = self.read(raw), self.plain(raw)
         notes = ScalarNotes()
         if self._format == "yaml":
-            as_meant(plain, self._schema, notes)
+            coerce_scalars(plain, self._schema, notes)
         unknown = {".".join(path): meant for path, meant in self._unknown_fields(plain).items()}
-        return Usable(model, raw, version, unknown, notes)
+        return LoadedConfig(model, raw, version, unknown, notes)
 
     def plain(self, raw: Mapping[bytes, bytes]) -> Json:
         """Return a stored configuration as plain data.
 
         Raises:
-            ValueError: it does not parse.
+            ValueError: Parsing failed.
         """
         return nest(raw) if self._format is None else read_document(decode_text(raw[b""]), self._format)
 
     def _unknown_fields(self, plain: Json) -> dict[Path, str]:
-        """Return the fields of a valid document that have no effect, each with the name that was probably meant, or "".
+        """Map each ignored field of a valid document to the closest known name, or "".
 
-        The schema knows a field by one name only, and models may take several. So each field is left out once, to see
-        whether that makes a difference.
+        The schema lists one name per field, but a model may accept aliases. Each candidate is therefore removed in turn
+        to check whether the result changes.
         """
         return {
             path: meant
@@ -140,10 +140,10 @@ class Binding(Generic[Model]):
         }
 
     def _is_the_same(self, valid: Json, changed: Json) -> bool:
-        """Return whether changed data make the same configuration as valid ones."""
+        """Return whether ``changed`` validates to the same configuration as ``valid``."""
         try:
             return self._validated(valid) == self._validated(changed)
-        except Exception:  # whatever an application's validator raises: without the field the data are not valid
+        except Exception:  # validators can raise anything; the data is invalid without the field
             return False
 
     def _validated(self, plain: Json) -> Model:
@@ -151,25 +151,25 @@ class Binding(Generic[Model]):
             return self._adapter.validate_strings(plain)
         if self._format == "json":
             return self._adapter.validate_json(json.dumps(plain))
-        return self._adapter.validate_python(as_meant(plain, self._schema) if self._format == "yaml" else plain)
+        return self._adapter.validate_python(coerce_scalars(plain, self._schema) if self._format == "yaml" else plain)
 
     def write(self, value: Model, replaced: Raw | None = None, shared_schema: Mapping[str, Json] | None = None) -> str:
-        """Return a configuration as a document, after checking that it is read back as it is; for a tree as JSON.
+        """Serialize a configuration (a tree as JSON) and verify that it round-trips.
 
-        Values that this process took from its environment are left out, and stored fields that the model does not know
-        are kept: another version of the program may use them.
+        Values that this process read from its environment are omitted. Stored fields unknown to the model are
+        preserved, because another version of the application may use them.
 
         Args:
             value: The configuration.
-            replaced: The stored configuration that it replaces.
-            shared_schema: The stored schema, which has the fields that other versions use.
+            replaced: The stored configuration being replaced.
+            shared_schema: The stored schema, which includes the fields used by other versions.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, cannot be written, would come back changed, or would drop a
-                field that the model does not know.
+            ConfigInvalidError: The value is invalid, cannot be serialized, does not round-trip, or would drop a field
+                unknown to the model.
         """
         stored: Json = None
-        with suppress(ValueError):  # nothing can be kept of a document that does not parse
+        with suppress(ValueError):  # an unparsable document has nothing to preserve
             stored = self.plain(replaced) if replaced else None
         try:
             plain = self._without_environment(self._dump(value), stored)
@@ -184,7 +184,7 @@ class Binding(Generic[Model]):
                 "writing (alias=), no exclude=, and validators that leave a valid value as it is"
             )
             if self._format in (None, "toml"):
-                reason += "; TOML and trees of keys cannot say None"
+                reason += "; TOML and trees of keys cannot represent None"
             raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
         return document
 
@@ -198,17 +198,17 @@ class Binding(Generic[Model]):
         return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
 
     def _read_back(self, plain: Json) -> Model | None:
-        """Return what plain data are read as once they are stored; None if they are invalid."""
+        """Return the model that plain data would load as after being stored, or None if invalid."""
         try:
             return self.read(self._raw(plain))
         except ConfigInvalidError:
             return None
 
     def _without_environment(self, plain: Json, stored: Json) -> Json:
-        """Leave as it is stored, or absent, each field for which this process supplies the same value by itself.
+        """Keep the stored value (or absence) of each field for which this process supplies the same value itself.
 
-        That may be any field of a pydantic-settings model. In other models it is a secret, or a scalar from a default
-        factory; their constant defaults are written, so that programs without the model see them.
+        In a pydantic-settings model this can be any field. In other models it applies to secrets and to scalars from a
+        default factory. Their constant defaults are written so that programs without the model can see them.
         """
         whole = self._read_back(plain)
         if whole is None:
@@ -234,7 +234,7 @@ class Binding(Generic[Model]):
         """Add the stored fields that the model does not know.
 
         Raises:
-            ValueError: they cannot be kept.
+            ValueError: They cannot be preserved.
         """
         try:
             understood, foreign = self._dump(self.read(replaced)), self._unknown_fields(stored)
@@ -247,7 +247,7 @@ class Binding(Generic[Model]):
             raise ValueError(f"{error}: {advice}") from None
         if merged == plain or self._read_back(merged) is not None or self._read_back(plain) is None:
             return merged
-        # The model forbids extra fields. Those that no version knows are typos, which a publish may repair.
+        # The model forbids extra fields. Fields that no version knows are typos, which a publish may drop.
         typos = foreign if shared_schema is None else unknown_fields(stored, shared_schema)
         if used := [".".join(path) for path in foreign if path not in typos]:
             raise ValueError(f"it would drop {', '.join(used)}, which another version of the program uses: {advice}")
@@ -260,23 +260,25 @@ class Binding(Generic[Model]):
     @cached_property
     def _reads_environment(self) -> bool:
         """Whether the model is or contains a pydantic-settings class."""
-        generator = _Lenient()
+        generator = _LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
         return generator.met_settings
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
-        return cast("dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=_Lenient))
+        return cast(
+            "dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=_LenientSchemaGenerator)
+        )
 
     def shared_schema(self) -> dict[str, Json]:
-        """Return the schema to store for editors. It requires no field if the environment can supply them."""
+        """Return the schema to store for editors. No field is required if the environment can supply values."""
         return without_values(self._schema, ("default", "examples", *(["required"] if self._reads_environment else [])))
 
     def secrets(self) -> tuple[Path, ...]:
-        """Return where the model has secrets."""
+        """Return the paths of the model's secret fields."""
         schema = self.schema()
         definitions = schema.get("$defs")
-        found = _Secrets(definitions if isinstance(definitions, dict) else {})
+        found = _SecretFinder(definitions if isinstance(definitions, dict) else {})
         found.visit(schema, (), ())
         if found.recursive:
             return tuple(sorted({("**", path[-1]) for path in found.paths}))
@@ -284,10 +286,10 @@ class Binding(Generic[Model]):
 
 
 def raw_of(document: str, format: DocumentFormat | None) -> Raw:
-    """Return a document as it is stored; without a format, as a tree of keys.
+    """Return the stored form of a document: a tree of keys if ``format`` is None.
 
     Raises:
-        ValueError: the document is not written in its format.
+        ValueError: The document cannot be parsed.
     """
     if format is None:
         return flatten(read_document(document, "json"))
@@ -295,7 +297,7 @@ def raw_of(document: str, format: DocumentFormat | None) -> Raw:
 
 
 def _revealed(shown: Json, real: object) -> Json:
-    """Return a dump with its secrets: pydantic writes asterisks for them."""
+    """Return a dump with the real secret values, which pydantic masks with asterisks."""
     if isinstance(real, pydantic.SecretStr):
         return real.get_secret_value()
     if isinstance(real, pydantic.SecretBytes):
@@ -310,7 +312,7 @@ def _revealed(shown: Json, real: object) -> Json:
 
 
 def _fields(plain: Json, path: Path) -> Iterator[tuple[Path, Json]]:
-    """Yield the fields of nested dictionaries, each group before what is in it."""
+    """Yield the fields of nested dictionaries, parents before children."""
     for name, value in plain.items() if isinstance(plain, dict) else ():
         yield (*path, name), value
         yield from _fields(value, (*path, name))
@@ -322,8 +324,8 @@ def is_settings(kind: type) -> bool:
     return module is not None and issubclass(kind, module.BaseSettings)
 
 
-class _Lenient(GenerateJsonSchema):
-    """Leaves types open that JSON schema cannot describe, instead of failing."""
+class _LenientSchemaGenerator(GenerateJsonSchema):
+    """Accepts any value for types that JSON Schema cannot describe, instead of raising."""
 
     met_settings = False
 
@@ -335,8 +337,8 @@ class _Lenient(GenerateJsonSchema):
         return {}
 
 
-class _Secrets:
-    """Walks a JSON schema and collects the places of secrets."""
+class _SecretFinder:
+    """Walks a JSON schema and collects the paths of secret fields."""
 
     def __init__(self, definitions: Mapping[str, Json]) -> None:
         self._definitions = definitions

@@ -1,4 +1,4 @@
-"""Functions that are called after each swap: one after the other, in the order of the swaps, on a task of their own."""
+"""Change callbacks. They run sequentially, in the order of the changes, in a dedicated task."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ logger = logging.getLogger(__name__)
 Callback: TypeAlias = Callable[..., Awaitable[None] | None]
 
 CHANGES_MAX = 100
-"""Swaps that wait for callbacks; when these are slower than the changes, the newest two become one."""
+"""Maximum number of queued changes. If the callbacks fall further behind, the newest two are coalesced."""
 
 
 class Callbacks(Generic[Model]):
-    """The functions of one configuration.
+    """The change callbacks of one configuration.
 
     Args:
-        key: The configuration's key, for messages.
+        key: The configuration key, used in log messages.
     """
 
     def __init__(self, key: str) -> None:
@@ -36,27 +36,27 @@ class Callbacks(Generic[Model]):
         self._task: asyncio.Task[None] | None = None
 
     def add(self, field: str | None, function: Callback) -> None:
-        """Have a function called when a field changes, or anything if ``field`` is None."""
+        """Register a callback for changes to a field, or for any change if ``field`` is None."""
         self._functions.append((field, check_function("callback", function)))
 
     def tell(self, old: Model, new: Model) -> None:
-        """Note a swap."""
+        """Queue a change for the callbacks."""
         if len(self._changes) >= CHANGES_MAX:
             old, _ = self._changes.pop()
         self._changes.append((old, new))
         self._changed.set()
 
     def start(self) -> None:
-        """Begin to call the functions."""
+        """Start the task that runs the callbacks."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def forget(self) -> None:
-        """Let go of the task in a forked child: it is the parent's."""
+        """Drop the parent's task in a forked child."""
         keep(self._task)
         self._task = None
 
     async def close(self) -> None:
-        """Call no more functions. One that is under way is cancelled and waited for, unless it is the caller."""
+        """Stop running callbacks. A running callback is cancelled and awaited, unless it is the caller."""
         task, self._task = self._task, None
         if task is None:
             return
@@ -68,10 +68,10 @@ class Callbacks(Generic[Model]):
             await asyncio.wait({task})
 
     async def _run(self) -> None:
-        """Call the functions until closed; one that fails is logged and hurts no other."""
+        """Run callbacks until closed. An exception is logged and does not affect other callbacks."""
         called_by.set(self)
         task = asyncio.current_task()
-        self._changed = asyncio.Event()  # of this loop: a forked child runs it anew
+        self._changed = asyncio.Event()  # bound to this loop; a forked child has a new one
         if self._changes:
             self._changed.set()
         while self._task is task:

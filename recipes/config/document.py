@@ -1,6 +1,6 @@
-"""Documents as text, as plain data, and as keys; and what of them may be shown.
+"""Conversion between documents, plain data and key trees, and redaction of secrets.
 
-Plain data are what JSON can say: dictionaries, lists, texts, numbers, truth values and None.
+Plain data is anything JSON can represent: dicts, lists, strings, numbers, booleans and None.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ Raw: TypeAlias = dict[bytes, bytes]
 """A configuration as stored: relative keys and values. A document is one value with an empty key."""
 
 Path: TypeAlias = tuple[str, ...]
-"""The place of a field. ``*`` stands for any name or place in a list, ``**`` at the front for any depth."""
+"""The path of a field. ``*`` matches any name or list index; a leading ``**`` matches any depth."""
 
 HIDDEN = "<secret>"
 HIDDEN_CHANGED = "<secret, changed>"
 
 
 def format_of(key: str) -> DocumentFormat:
-    """Return the format that a key's ending names, JSON if it names none.
+    """Return the format implied by a key's extension, defaulting to JSON.
 
     >>> format_of("config/app.yml"), format_of("config/App.TOML"), format_of("config/app")
     ('yaml', 'toml', 'json')
@@ -44,10 +44,10 @@ def format_of(key: str) -> DocumentFormat:
 
 
 def read_document(text: str, format: DocumentFormat) -> Json:
-    """Return a document as plain data. YAML and TOML that say nothing, or have only comments, set no fields.
+    """Parse a document into plain data. Empty or comment-only YAML and TOML documents have no fields.
 
     Raises:
-        ValueError: the text is not written in this format; the message says where.
+        ValueError: The text is not valid in this format. The message gives the location.
 
     >>> read_document("# nothing yet", "yaml")
     {}
@@ -94,11 +94,11 @@ _PARSERS: dict[DocumentFormat, Callable[[str], Json]] = {
 
 
 def repeated_fields(text: str, format: DocumentFormat) -> list[str]:
-    """Return the names of fields that stand twice in one group, of which parsers silently take the last.
+    """Return the names of duplicate fields. Parsers silently keep the last occurrence.
 
     Args:
-        text: A document that can be read.
-        format: How it is written. TOML refuses such fields by itself.
+        text: A syntactically valid document.
+        format: The document format. The TOML parser already rejects duplicates.
 
     >>> repeated_fields('{"size": 3, "db": {"size": 1, "size": 2}}', "json")
     ['size']
@@ -129,17 +129,17 @@ def repeated_fields(text: str, format: DocumentFormat) -> list[str]:
 
 
 def check_json_text(text: str) -> None:
-    """Refuse an empty document as what it is: JSON parsers speak of an unexpected end.
+    """Reject an empty document with a clearer error than the JSON parser's "unexpected end".
 
     Raises:
-        ValueError: there is nothing in it.
+        ValueError: The document is empty.
     """
     if not text.strip():
-        raise ValueError("the document is empty: JSON without fields is {}")
+        raise ValueError("the document is empty: use {} for JSON without fields")
 
 
 def _plain(value: object) -> Json:
-    """Dates and other things that JSON does not know become texts."""
+    """Convert dates and other non-JSON values to strings."""
     if isinstance(value, dict):
         return {_name(key): _plain(inner) for key, inner in value.items()}
     if isinstance(value, list):
@@ -154,10 +154,10 @@ def _name(key: object) -> str:
 
 
 def write_document(plain: Json, format: DocumentFormat) -> str:
-    """Return plain data as a document.
+    """Serialize plain data as a document.
 
     Raises:
-        ValueError: the format cannot say this.
+        ValueError: The format cannot represent the data.
 
     >>> print(write_document({"size": 3, "db": {"host": "h"}, "tags": ["a"], "none": None}, "toml"), end="")
     size = 3
@@ -177,7 +177,7 @@ def write_document(plain: Json, format: DocumentFormat) -> str:
 
 
 def _toml_table(table: Mapping[str, Json], path: Path) -> Iterator[str]:
-    """TOML has no null: a field that is None is left out, and the model's default stands in for it."""
+    """Yield the lines of a table. TOML has no null, so None fields are omitted and take the model's default."""
     for key, value in table.items():
         if value is not None and not isinstance(value, dict):
             yield f"{_toml_key(key)} = {_toml_value(value)}"
@@ -218,10 +218,10 @@ def _toml_value(value: Json) -> str:
 
 
 def nest(raw: Mapping[bytes, bytes]) -> dict[str, Json]:
-    """Return keys with slashes as nested dictionaries.
+    """Convert slash-separated keys to nested dictionaries.
 
     Raises:
-        ValueError: a name is both a value and a group, or a value is no text.
+        ValueError: A name is both a value and a group, or a value is not valid text.
 
     >>> nest({b"db/host": b"h", b"size": b"3"})
     {'db': {'host': 'h'}, 'size': '3'}
@@ -242,24 +242,24 @@ def nest(raw: Mapping[bytes, bytes]) -> dict[str, Json]:
 
 
 def flatten(plain: Json) -> Raw:
-    """Return nested dictionaries as keys with slashes; the inverse of :func:`nest`, numbers become texts.
+    """Convert nested dictionaries to slash-separated keys with string values. The inverse of :func:`nest`.
 
     Raises:
-        ValueError: it holds what a key's text cannot say.
+        ValueError: The data cannot be represented as a tree of keys.
 
     >>> flatten({"db": {"host": "h"}, "size": 3, "debug": True, "unset": None})
     {b'db/host': b'h', b'size': b'3', b'debug': b'true'}
     """
     if not isinstance(plain, dict):
-        raise ValueError("a tree of keys has named fields")
+        raise ValueError("a tree of keys requires named fields")
     raw: Raw = {}
     for name, value in plain.items():
         if not name or "/" in name:
-            raise ValueError(f"field {name!r}: a name in a tree of keys is not empty and has no slash")
+            raise ValueError(f"field {name!r}: names in a tree of keys must be non-empty and contain no slash")
         if isinstance(value, dict):
             raw |= {name.encode() + b"/" + key: text for key, text in flatten(value).items()}
         elif isinstance(value, list):
-            raise ValueError(f"field {name!r} is a list, and a tree of keys holds texts and numbers: use a document")
+            raise ValueError(f"field {name!r} is a list, which a tree of keys cannot store: use a document")
         elif value is not None:
             raw[name.encode()] = (value if isinstance(value, str) else json.dumps(value)).encode()
     return raw
@@ -269,12 +269,12 @@ def flatten(plain: Json) -> Raw:
 
 
 def redact(plain: Json, secrets: Iterable[Path], before: Json = None) -> Json:
-    """Return plain data with the secrets hidden.
+    """Return plain data with its secrets redacted.
 
     Args:
         plain: The data.
-        secrets: Where secrets are.
-        before: Earlier data: a secret that differs from it is shown as changed.
+        secrets: The paths of the secret fields.
+        before: An earlier version. Secrets that differ from it are marked as changed.
 
     >>> redact({"db": {"password": "x", "host": "h"}}, [("db", "password")])
     {'db': {'password': '<secret>', 'host': 'h'}}

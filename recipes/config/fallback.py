@@ -1,11 +1,11 @@
-"""What a process starts with when the active configuration is invalid: the newest valid version that is known.
+"""Find the newest valid version for a process to start with when the active configuration is invalid.
 
-It should be the one that running processes kept. A document that was written with a plain put is not in the history,
-so two more places are searched: the copy that a running process stored when it rejected the active version, and the
-key's earlier revisions, until they are compacted.
+This should be the version that running processes kept. A document written with a plain put is not in the history, so
+two more sources are searched: the copy that a running process stored when it rejected the active version, and the key's
+earlier, uncompacted revisions.
 
-A YAML document whose only fault is a number such as ``010`` was valid up to release 0.3.0. Unless running processes
-rejected it, it is used as that release read it: an upgrade must not cost a program its settings.
+A YAML document whose only problem is a number such as ``010`` was valid up to release 0.3.0. Unless running processes
+rejected it, it is interpreted as in that release, so that an upgrade does not lose an application's settings.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import aclosing, suppress
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.config.binding import Binding, Model, Usable, raw_of
+from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.keys import last_good_key
 from recipes.config.reports import read_last_good
@@ -27,7 +27,7 @@ from recipes.errors import ClientError, ConfigInvalidError
 logger = logging.getLogger(__name__)
 
 REVISIONS_MAX = 20
-"""Earlier revisions of an invalid configuration that a starting process tries."""
+"""Maximum number of earlier revisions that a starting process tries."""
 
 
 async def newest_valid(
@@ -37,16 +37,16 @@ async def newest_valid(
     format: DocumentFormat | None,
     rejected: Raw,
     active: int,
-) -> Usable[Model] | None:
-    """Return the newest stored version that the program can use; None if there is none, or no server responds.
+) -> LoadedConfig[Model] | None:
+    """Return the newest valid stored version, or None if there is none or the cluster is unreachable.
 
     Args:
         client: The client.
-        store: The configuration.
-        binding: The program's model.
-        format: How the document is written; None for a tree of keys.
-        rejected: The active configuration.
-        active: Its version; 0 if it was deleted.
+        store: The configuration store.
+        binding: The binding of the application's model.
+        format: The document format, or None for a tree of keys.
+        rejected: The active, invalid configuration.
+        active: Its version, or 0 if it was deleted.
     """
     if format == "yaml" and rejected:
         with suppress(ConfigInvalidError):
@@ -54,11 +54,11 @@ async def newest_valid(
             kept = await _newest(store.key, binding, _kept_by_others(client, store.key, active), None, rejected={})
             if kept is None or not ambiguous.new_errors(kept):
                 return ambiguous
-    found: Usable[Model] | None = None
+    found: LoadedConfig[Model] | None = None
     revisions = _revisions(client, store.key, active, is_tree=format is None)
     for versions in (_history(store, format), _kept_by_others(client, store.key, active), revisions):
         if versions is revisions and format is None and found is None:
-            break  # a tree that was never known to be valid: its earlier revisions are only half written
+            break  # the tree was never known to be valid, so its earlier revisions are partial writes
         found = await _newest(store.key, binding, versions, found, rejected)
     return found
 
@@ -67,9 +67,9 @@ async def _newest(
     key: str,
     binding: Binding[Model],
     versions: AsyncGenerator[tuple[Raw, int], None],
-    found: Usable[Model] | None,
+    found: LoadedConfig[Model] | None,
     rejected: Raw,
-) -> Usable[Model] | None:
+) -> LoadedConfig[Model] | None:
     """Return the first valid one of ``versions`` if it is newer than ``found``, else ``found``."""
     try:
         async with aclosing(versions):
@@ -101,7 +101,7 @@ async def _kept_by_others(client: Client, key: str, active: int) -> AsyncGenerat
 
 async def _revisions(client: Client, key: str, active: int, *, is_tree: bool) -> AsyncGenerator[tuple[Raw, int], None]:
     head = to_bytes(f"{key}/" if is_tree else key)
-    revision = active if is_tree else active - 1  # a tree may have become invalid by losing a key since
+    revision = active if is_tree else active - 1  # a later key deletion may have made the tree invalid
     for _ in range(REVISIONS_MAX):
         items = await client.range(head, prefix=is_tree, revision=revision) if revision > 0 else ()
         if not len(items):

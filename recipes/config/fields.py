@@ -1,4 +1,4 @@
-"""The fields of a model, by the names that programs use: whether there is one at a dotted path."""
+"""Check that a dotted attribute path exists in a model."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import pydantic
 
 
 def check_field(model: type, path: str) -> None:
-    """Refuse the path of a field that the model surely does not have; ``on_change`` would wait for it in vain.
+    """Reject a field path that the model definitely lacks, because ``on_change`` would never fire for it.
 
-    Properties and computed fields count too. What a dictionary or a generic type has is not known beforehand.
+    Properties and computed fields are accepted. Paths into dictionaries and generic types cannot be checked.
 
     Args:
         model: The pydantic model or dataclass.
-        path: The field, dotted for nested ones.
+        path: The field name, dotted for nested fields.
 
     Raises:
-        ValueError: there is no such field; the message has the nearest one.
+        ValueError: There is no such field. The message suggests the closest match.
     """
     kinds: list[object] = [model]
     for name in path.split("."):
@@ -45,7 +45,7 @@ def check_field(model: type, path: str) -> None:
 
 
 def _fields(kind: object) -> dict[str, object] | None:
-    """Return the fields of a class with their types; None when any name may be there."""
+    """Return a class's fields and their types, or None if any name is allowed."""
     if not isinstance(kind, type):
         return None
     if issubclass(kind, pydantic.BaseModel):
@@ -55,14 +55,14 @@ def _fields(kind: object) -> dict[str, object] | None:
     if dataclasses.is_dataclass(kind):
         try:
             hints = typing.get_type_hints(kind)
-        except NameError:  # a type that is only there for type checkers
+        except NameError:  # a type imported only under TYPE_CHECKING
             hints = {}
         return {field.name: hints.get(field.name) for field in dataclasses.fields(kind)}
     return None
 
 
 def _choices(annotation: object) -> Iterable[object]:
-    """Return the types that a value may have; None is left out."""
+    """Return the types that an annotation allows, excluding None."""
     origin = typing.get_origin(annotation)
     if origin is typing.Annotated:
         return _choices(typing.get_args(annotation)[0])

@@ -1,4 +1,4 @@
-"""Edits of plain data that let several versions of a program share one document and one schema."""
+"""Merge operations that let several versions of an application share one document and one schema."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from recipes.config.document import Path
 
 
 def with_field(plain: Json, path: Path, source: Json) -> Json:
-    """Return data in which one field is as it is in ``source``: absent if ``source`` does not have it.
+    """Return a copy with one field taken from ``source``, or removed if ``source`` lacks it.
 
     >>> with_field({"db": {"host": "a", "port": 1}}, ("db", "host"), {"db": {"host": "b"}})
     {'db': {'host': 'b', 'port': 1}}
@@ -30,19 +30,19 @@ def with_field(plain: Json, path: Path, source: Json) -> Json:
 
 
 def carry_over(new: Json, stored: Json, understood: Json, foreign: Collection[Path], path: Path = ()) -> Json:
-    """Return a new document with the fields of the stored one that the model does not know.
+    """Return ``new`` plus the stored fields that the model does not know.
 
-    The fields of a group or list item that the new document removes go with it.
+    If ``new`` removes a group or list item, its unknown fields are removed too.
 
     Args:
         new: The document to publish.
-        stored: The one that it replaces.
-        understood: ``stored`` as the model writes it, to recognise unchanged list items; None if it is invalid.
-        foreign: The paths in ``stored`` of the fields to keep.
-        path: Where the three are in their documents.
+        stored: The document being replaced.
+        understood: ``stored`` as serialized by the model, used to match unchanged list items. None if it is invalid.
+        foreign: The paths in ``stored`` of the fields to preserve.
+        path: The current position in the three documents.
 
     Raises:
-        ValueError: a list item with such a field was edited, or replaced by another: the two look the same.
+        ValueError: A list item with an unknown field was edited or replaced. The two cases are indistinguishable.
 
     >>> carry_over({"limit": 7}, {"limit": 1, "rate": 2}, {"limit": 1}, [("rate",)])
     {'limit': 7, 'rate': 2}

@@ -1,7 +1,6 @@
-"""What is stored about a configuration, read: the version in force, its history, the staged release, its schema, and
-which instances refused it.
+"""Read access to a configuration: active version, history, canary rollout, schema and rejections.
 
-Secrets are stored as they are, and hidden wherever documents are shown.
+Secrets are stored in plain text and redacted wherever documents are displayed.
 """
 
 from __future__ import annotations
@@ -45,30 +44,30 @@ from recipes.errors import CompactedError, ConfigInvalidError, WaitTimeoutError
 logger = logging.getLogger(__name__)
 
 HISTORY_VERSIONS = 100
-"""Entries that are kept; each change deletes a few of the oldest beyond."""
+"""Number of history entries to retain. Each change deletes a few of the oldest beyond this limit."""
 
-_TRIMMED_AT_ONCE = 5
+_TRIM_BATCH = 5
 
-FOLLOWING_SECONDS = 0.2
-"""Instances hear of a version at the same time: after this long without a further refusal there is none to come."""
+REJECTION_GAP_SECONDS = 0.2
+"""Instances see a new version at about the same time, so no more rejections are expected after this long a gap."""
 
-MARK = "\ufeff"
-"""What is left of a file's byte order mark when a program reads the file as UTF-8."""
+BOM = "\ufeff"
+"""A byte order mark, as it appears in a file decoded as UTF-8."""
 
 PAGE_ENTRIES = 10
-"""Entries read at a time when the history is searched."""
+"""Page size for scanning the history."""
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """What a change has to know before it is made.
+    """The stored state that is read before making a change.
 
     Attributes:
-        items: The keys of the document in force.
-        recorded: Whether the version in force has an entry.
-        staged: The staged release.
-        latest: The newest entry.
-        surplus: Keys of entries to delete.
+        items: The keys of the active document.
+        recorded: Whether the active version has a history entry.
+        staged: The canary rollout, if any.
+        latest: The newest history entry.
+        surplus: Keys of the history entries to trim.
     """
 
     items: Sequence[KeyValue]
@@ -83,7 +82,7 @@ class Head:
 
 
 class ConfigReader:
-    """The reading half of :class:`~recipes.config.store.ConfigStore`; its arguments are those."""
+    """The read operations of :class:`~recipes.config.store.ConfigStore`. Takes the same arguments."""
 
     def __init__(
         self,
@@ -95,9 +94,9 @@ class ConfigReader:
         secrets: Iterable[Path] | None = None,
     ) -> None:
         if not key or key.endswith("/"):
-            raise ValueError(f"key {key!r}: give the configuration's key, without a slash at its end")
+            raise ValueError(f"key {key!r}: must be non-empty and must not end with a slash")
         if format is not None and tree:
-            raise ValueError("a tree of keys has no document format: give format or tree")
+            raise ValueError("a tree of keys has no document format: pass format or tree, not both")
         self.key = key
         self._client = client
         self._format: DocumentFormat | None = None if tree else format or format_of(key)
@@ -109,7 +108,7 @@ class ConfigReader:
     # reading
 
     async def current(self, *, timeout: float | timedelta | None = None) -> ConfigVersion | None:
-        """Return the version in force, None when there is none."""
+        """Return the active version, or None if there is none."""
         head = await self._read(timeout)
         if not head.items:
             return None
@@ -118,11 +117,11 @@ class ConfigReader:
         return self._unrecorded(head)
 
     async def history(self, *, limit: int = 20, timeout: float | timedelta | None = None) -> list[ConfigVersion]:
-        """Return the newest entries, newest first.
+        """Return the most recent history entries, newest first.
 
         Args:
-            limit: At most so many.
-            timeout: Deadline in seconds.
+            limit: Maximum number of entries.
+            timeout: Timeout in seconds.
         """
         whole_number("limit", limit)
         found: dict[int, ConfigVersion] = {}
@@ -137,10 +136,10 @@ class ConfigReader:
         return [found[version] for version in sorted(found, reverse=True)[:limit]]
 
     async def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
-        """Return one version.
+        """Return the history entry of a version.
 
         Raises:
-            LookupError: the history does not have it (any more).
+            LookupError: The version is not, or no longer, in the history.
         """
         whole_number("version", version)
         result = await self._client.range(
@@ -156,15 +155,15 @@ class ConfigReader:
         raise LookupError(f"{self.key} has no version {version} in its history")
 
     async def diff(self, old: int, new: int | None = None, *, timeout: float | timedelta | None = None) -> str:
-        """Return how two versions differ, as a unified diff with secrets hidden; empty when they do not.
+        """Return a unified diff of two versions with secrets redacted, or "" if they are equal.
 
         Args:
             old: The older version.
-            new: The newer one; the one in force when None.
-            timeout: Deadline in seconds.
+            new: The newer version. Defaults to the active version.
+            timeout: Timeout in seconds.
 
         Raises:
-            LookupError: there is no such version.
+            LookupError: One of the versions does not exist.
         """
         before = await self.version(old, timeout=timeout)
         after = await self.current(timeout=timeout) if new is None else await self.version(new, timeout=timeout)
@@ -181,7 +180,7 @@ class ConfigReader:
         return "\n".join(lines)
 
     def show(self, entry: ConfigVersion) -> str:
-        """Return the document of a version with its secrets hidden."""
+        """Return the document of a version with its secrets redacted."""
         return self._shown(entry, self._hidden(entry))
 
     def _hidden(self, *entries: ConfigVersion) -> tuple[Path, ...]:
@@ -195,10 +194,10 @@ class ConfigReader:
             old = None if before is None else read_document(before.document, format)
             return write_document(redact(read_document(entry.document, format), hidden, old), format)
         except ValueError:
-            return "(not shown: it has secrets, and cannot be read to find them)\n"
+            return "(not shown: the document has secrets and cannot be parsed to redact them)\n"
 
     async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
-        """Return the JSON schema that a program stored for its configuration, None when there is none."""
+        """Return the JSON schema stored by the application, or None if there is none."""
         item = await self._client.get(schema_key(self.key), timeout=timeout)
         if item is None:
             return None
@@ -206,17 +205,18 @@ class ConfigReader:
             stored = read_document(decode_text(item.value), "json")
         except ValueError as error:
             raise ConfigInvalidError(
-                f"{item.key} is no JSON schema ({error}): somebody else wrote it; delete the key", reason=str(error)
+                f"{item.key} is not a JSON schema ({error}): another program wrote it; delete the key",
+                reason=str(error),
             ) from None
         return stored if isinstance(stored, dict) else None
 
     async def check(self, document: str, *, timeout: float | timedelta | None = None) -> SchemaReport:
-        """Compare a document with the schema that a program stored, before it is published.
+        """Validate a document against the stored schema without publishing it.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format.
+            ConfigInvalidError: The document cannot be parsed.
         """
-        document = document.removeprefix(MARK)
+        document = document.removeprefix(BOM)
         schema = await self.schema(timeout=timeout)
         plain = self._plain(document)
         repeated = tuple(repeated_fields(document, self._format or "json"))
@@ -226,7 +226,7 @@ class ConfigReader:
         return SchemaReport(True, tuple(problems(plain, schema, is_yaml=self._format == "yaml")), unknown, repeated)
 
     async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
-        """Return which instances refused the version in force or the staged release, and why."""
+        """Return the instances that rejected the active version or the canary rollout, with their reasons."""
         head = await self._read(timeout)
         current = {head.version, 0 if head.staged is None else head.staged.version}
         items = await self._client.range(refusals_prefix(self.key), prefix=True, timeout=timeout)
@@ -234,14 +234,14 @@ class ConfigReader:
         return [refusal for refusal in found if refusal.version in current]
 
     async def wait_refusals(self, version: int, *, seconds: float | timedelta = 1.0) -> list[ConfigRefusal]:
-        """Give the instances time to look at a new version; return which refused it.
+        """Wait for instances to validate a new version, and return their rejections.
 
-        An empty list says that none did so in that time: instances that are away, or that wait for more changes before
-        they apply any (``debounce``), may follow.
+        An empty list only means that no rejection arrived in time. Disconnected instances, and those that use
+        ``debounce``, may still reject the version later.
 
         Args:
-            version: The version.
-            seconds: How long to wait for the first refusal.
+            version: The version to wait for.
+            seconds: How long to wait for the first rejection.
         """
         seconds = duration("seconds", seconds)
         prefix = refusals_prefix(self.key)
@@ -249,13 +249,13 @@ class ConfigReader:
             try:
                 await refusals.next(seconds)
                 while True:
-                    await refusals.next(FOLLOWING_SECONDS)
+                    await refusals.next(REJECTION_GAP_SECONDS)
             except (WaitTimeoutError, CompactedError):
-                pass  # the keys themselves have what was missed
+                pass  # the read below picks up any missed events
         return [refusal for refusal in await self.refusals() if refusal.version == version]
 
     async def _newest_first(self) -> AsyncIterator[ConfigVersion]:
-        """Yield the versions that were in force, as far as the history has them."""
+        """Yield the versions in the history that were once active, newest first."""
         before = 0
         while True:
             result = await self._client.range(
@@ -280,7 +280,7 @@ class ConfigReader:
                 Get(self._head, prefix=self._format is None),
                 Get(self._staged),
                 Get(self._history, prefix=True, sort_by="create", descending=True, limit=1),
-                Get(self._history, prefix=True, sort_by="create", limit=_TRIMMED_AT_ONCE, keys_only=True),
+                Get(self._history, prefix=True, sort_by="create", limit=_TRIM_BATCH, keys_only=True),
             ],
             timeout=timeout,
         )
@@ -288,11 +288,11 @@ class ConfigReader:
         staged = result.range(1).first
         newest = result.range(2).first
         oldest = result.range(3)
-        surplus = max(0, min(_TRIMMED_AT_ONCE, oldest.count + 1 - HISTORY_VERSIONS))
+        surplus = max(0, min(_TRIM_BATCH, oldest.count + 1 - HISTORY_VERSIONS))
         version = max((item.mod_revision for item in items), default=0)
         recorded = newest is not None and newest.create_revision == version
         if items and not recorded and newest is not None and newest.create_revision > version:
-            # The newest entry may be that of a staged release.
+            # The newest entry may belong to a canary rollout.
             found = await self._client.range(
                 self._history,
                 prefix=True,
@@ -315,14 +315,15 @@ class ConfigReader:
             return decode_staged(item.value, item.mod_revision)
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(
-                f"{item.key} is no staged release ({error}): somebody else wrote it; delete the key", reason=str(error)
+                f"{item.key} is not a canary rollout ({error}): another program wrote it; delete the key",
+                reason=str(error),
             ) from None
 
     def _raw_of(self, head: Head) -> dict[bytes, bytes]:
         return {item.raw_key[len(self._head) :]: item.value for item in head.items}
 
     async def _kept(self, version: int) -> ConfigVersion | None:
-        """Return a version that processes kept, from the history or from their own copy; None if neither has it."""
+        """Return a version that processes kept, from the history or the last-good key. None if neither has it."""
         with suppress(LookupError):
             return await self.version(version)
         raw, kept = read_last_good(await self._client.get(last_good_key(self.key))) or ({}, 0)
@@ -354,9 +355,9 @@ class ConfigReader:
 
 
 def _entries(item: KeyValue) -> list[ConfigVersion]:
-    """Return the versions that a history key holds: its own first, none if somebody else wrote it."""
+    """Return the versions in a history key, its own first. Return none if the value is not a history entry."""
     try:
         return [entry for entry in decode_entry(item) if entry is not None]
     except (ValueError, TypeError) as error:
-        logger.warning("%s is left out of the history: %s", item.key, error)
+        logger.warning("skipping the invalid history entry %s: %s", item.key, error)
         return []

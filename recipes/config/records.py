@@ -1,4 +1,4 @@
-"""What is stored beside a configuration: the entries of its history, and the staged release."""
+"""Configuration history entries and their encoding."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from recipes.config.document import DocumentFormat, Path
 
 
 class Action(StrEnum):
-    """What was done to a configuration."""
+    """The kind of change that a history entry records."""
 
     PUBLISH = "publish"
     ROLLBACK = "rollback"
     STAGE = "stage"
-    """A document was given to some instances, or the rule that says to which was changed."""
+    """A canary rollout was started, or its audience was changed."""
     PROMOTE = "promote"
-    """The staged document came into force for all."""
+    """The canary version became active for all instances."""
     ABORT = "abort"
-    """The staged document was withdrawn."""
+    """The canary rollout was aborted."""
     PUT = "put"
-    """Somebody wrote the key itself; nothing says who."""
+    """The key was written with a plain put, so the author is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigVersion:
-    """One entry of the history.
+    """An entry in a configuration's history.
 
     Attributes:
-        version: The revision at which it was written.
-        action: What was done.
-        document: The document; of a tree of keys, all of them as JSON.
-        who: Who did it.
-        when: When, by the clock of who did it; None when nothing says so.
-        why: The reason given.
-        source: The version whose document this is, for a rollback, a promotion and an abort; else 0.
-        secrets: Where the document has secrets.
+        version: The revision at which the entry was written.
+        action: The kind of change.
+        document: The document. A tree of keys is represented as JSON.
+        who: The author.
+        when: The time of the change by the author's clock, or None if unknown.
+        why: The reason given by the author.
+        source: For a rollback, promotion or abort, the version that the document came from. Otherwise 0.
+        secrets: The paths of the secret fields.
     """
 
     version: int
@@ -57,17 +57,17 @@ class ConfigVersion:
 
     @property
     def in_force(self) -> bool:
-        """Whether it was for all instances, not only staged or withdrawn."""
+        """Whether this version was active for all instances, as opposed to staged or aborted."""
         return self.action not in (Action.STAGE, Action.ABORT)
 
 
 @dataclass(frozen=True, slots=True)
 class Audience:
-    """Which instances a staged release is for: those that meet all that is given.
+    """The instances that a canary rollout targets. An instance must match both criteria.
 
     Attributes:
-        percent: This share of the instances, always the same ones, so that raising it only adds some.
-        labels: Those that have all of these labels.
+        percent: The percentage of instances. Selection is stable, so raising it only adds instances.
+        labels: Labels that an instance must have.
     """
 
     percent: float = 100.0
@@ -76,10 +76,10 @@ class Audience:
     def __post_init__(self) -> None:
         number("percent", self.percent, most=100.0)
         if self.percent == 100 and not self.labels:
-            raise ValueError("a staged release is for some: give percent below 100, or labels; publish() is for all")
+            raise ValueError("a canary rollout needs percent below 100, or labels; use publish() for all instances")
 
     def includes(self, key: str, instance: str, labels: Mapping[str, str]) -> bool:
-        """Return whether an instance belongs to it.
+        """Return whether the audience includes an instance.
 
         >>> half = Audience(percent=50)
         >>> sum(half.includes("config/app", f"host-{number}", {}) for number in range(1000))
@@ -97,17 +97,17 @@ class Audience:
 
 @dataclass(frozen=True, slots=True)
 class StagedRelease:
-    """A document that only some instances use.
+    """A canary rollout: a document that only some instances use.
 
     Attributes:
-        version: The revision at which it was staged, or its audience changed last.
-        base: The version in force when it was staged.
+        version: The revision at which it was staged or its audience last changed.
+        base: The version that was active when it was staged.
         document: The document.
-        audience: Who uses it.
-        who: Who staged it.
-        when: When.
-        why: The reason given.
-        secrets: Where the document has secrets.
+        audience: The targeted instances.
+        who: The author.
+        when: The time it was staged.
+        why: The reason given by the author.
+        secrets: The paths of the secret fields.
     """
 
     version: int
@@ -121,12 +121,12 @@ class StagedRelease:
 
 
 def encode_entry(entry: ConfigVersion, format: DocumentFormat | None, replaced: ConfigVersion | None) -> bytes:
-    """Return the value of a history key.
+    """Encode a history entry.
 
     Args:
-        entry: The entry; its version is the key's create revision and is not written.
-        format: How the document is written; None for a tree of keys.
-        replaced: What was in force before, if it has no entry of its own.
+        entry: The entry. Its version is not written, because it is the key's create revision.
+        format: The document format, or None for a tree of keys.
+        replaced: The previously active version, if it has no entry of its own.
     """
     record: dict[str, object] = {
         "action": entry.action.value,
@@ -146,10 +146,10 @@ def encode_entry(entry: ConfigVersion, format: DocumentFormat | None, replaced: 
 
 
 def decode_entry(item: KeyValue) -> tuple[ConfigVersion, ConfigVersion | None]:
-    """Return an entry, and the version that it keeps for want of one of its own.
+    """Return a history entry and, if it embeds one, the unrecorded version that it replaced.
 
     Raises:
-        ValueError: the key holds no entry.
+        ValueError: The value is not a history entry.
     """
     record = _object(item)
     secrets = _paths(record.get("secrets"))
@@ -172,7 +172,7 @@ def decode_entry(item: KeyValue) -> tuple[ConfigVersion, ConfigVersion | None]:
 
 
 def encode_staged(staged: StagedRelease) -> bytes:
-    """Return the value of the staged release's key."""
+    """Encode a canary rollout."""
     return orjson.dumps(
         {
             "percent": staged.audience.percent,
@@ -189,15 +189,15 @@ def encode_staged(staged: StagedRelease) -> bytes:
 
 
 def decode_staged(value: bytes, version: int) -> StagedRelease:
-    """Read the staged release.
+    """Decode a canary rollout.
 
     Raises:
-        ValueError: the value is no staged release.
+        ValueError: The value is not a canary rollout.
     """
     record = orjson.loads(value)
     labels = record.get("labels") if isinstance(record, dict) else None
     if not isinstance(labels, dict):
-        raise ValueError("the staged release is no JSON object with labels")
+        raise ValueError("the canary rollout is not a JSON object with labels")
     return StagedRelease(
         version,
         _whole(record.get("base")),
@@ -213,7 +213,7 @@ def decode_staged(value: bytes, version: int) -> StagedRelease:
 def _object(item: KeyValue) -> dict[str, object]:
     record = orjson.loads(item.value)
     if not isinstance(record, dict):
-        raise ValueError(f"{item.key} is no entry of a history")
+        raise ValueError(f"{item.key} is not a history entry")
     return record
 
 

@@ -1,18 +1,18 @@
-"""Following a configuration: what is stored becomes what is in force, whole and valid, or is refused.
+"""Watch a configuration and apply or reject each change atomically.
 
-Everything is read at one revision, parsed, validated against the model, and only then swapped in. What does not parse
-or validate is refused, counted and reported, and the last good configuration stays in force.
+The configuration is read at one revision, parsed and validated against the model before it is swapped in. An invalid
+version is rejected, counted and reported, and the last good one stays active.
 
-Two mirrors are followed: the document, and the staged release beside it. Both end in one txn when a release is promoted
-or aborted, but their events may arrive one after the other. So when the staged release has gone, the document is read
-again before anything is applied: an instance never falls back to the old one in between.
+There are two mirrors: the document and the canary rollout. A promotion or abort is a single txn, but its events may
+arrive separately. When the rollout is deleted, the document is therefore re-read before anything is applied, so an
+instance never briefly reverts to the old version.
 
-When the servers come back with another store (wiped, or restored from a backup), the mirrors list it anew, and what it
-has is applied like any other change. So an older configuration comes into force; one that is invalid, or missing while
-there is no default or ``on_deleted="keep"``, is refused.
+If the cluster comes back with a different store (wiped, or restored from a backup), the mirrors list it again and the
+result is applied like any other change. An older configuration then becomes active. An invalid one is rejected, as is a
+missing one if there is no default or ``on_deleted="keep"``.
 
-A program starts whenever there is anything to start with: when the configuration in force is invalid, with the newest
-valid version that the store or the cache has; when no server can be reached, with the cache; else with the default.
+Startup succeeds whenever there is something to start with. If the active configuration is invalid, that is the newest
+valid version in the store or the cache. If the cluster is unreachable, it is the cache. The default comes last.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
 from recipes.client.types import Json
-from recipes.config.binding import Binding, Model, Usable, raw_of
+from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
 from recipes.config.callbacks import Callbacks
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.fallback import newest_valid
@@ -55,8 +55,8 @@ from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededErro
 logger = logging.getLogger("recipes.config.follower")
 
 
-class Follower(Openable, Generic[Model]):
-    """The working half of :class:`~recipes.config.hot_config.HotConfig`; the arguments are those."""
+class Reloader(Openable, Generic[Model]):
+    """The reload logic of :class:`~recipes.config.hot_config.HotConfig`, which documents the arguments."""
 
     def __init__(
         self,
@@ -76,9 +76,9 @@ class Follower(Openable, Generic[Model]):
         on_deleted: Literal["default", "keep"],
     ) -> None:
         if on_deleted not in ("default", "keep"):
-            raise ValueError(f'on_deleted={on_deleted!r}: give "default" or "keep"')
+            raise ValueError(f'on_deleted={on_deleted!r}: must be "default" or "keep"')
         self._keeps = on_deleted == "keep"
-        self._was_stored = False  # so that a missing configuration is one that was deleted
+        self._was_stored = False  # distinguishes a deleted configuration from one that never existed
         self._debounce = duration("debounce", debounce, zero=True)
         self._debounce_max = duration("debounce_max", debounce_max)
         self._resync = duration("resync", resync)
@@ -97,11 +97,11 @@ class Follower(Openable, Generic[Model]):
         self._current: Model | None = None
         self._version = 0
         self._is_staged = False
-        self._applied: Usable[Model] | None = None
+        self._applied: LoadedConfig[Model] | None = None
         self._is_outdated = False  # the mirrors have changed since they were last read
         self._applying: asyncio.Task[None] | None = None
-        self._refused_release = 0
-        self._began_without_servers = False
+        self._rejected_rollout = 0
+        self._started_offline = False
         self._callbacks: Callbacks[Model] = Callbacks(key)
         self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
         self._condition = Condition()
@@ -123,12 +123,12 @@ class Follower(Openable, Generic[Model]):
             single=format is not None,
         )
         self._release = Mirror(
-            client, staged, on_change=self._on_release_change, on_failed=self._on_mirror_failed, single=True
+            client, staged, on_change=self._on_rollout_change, on_failed=self._on_mirror_failed, single=True
         )
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Go on in a forked child: the mirrors follow by themselves, the tasks are the parent's."""
+        """Resume in a forked child. The mirrors restart on their own; the parent's tasks are dropped."""
         keep((self._tasks, self._timer, self._catching_up, self._applying))
         self._applying = None
         self._callbacks.forget()
@@ -141,12 +141,12 @@ class Follower(Openable, Generic[Model]):
         self._start_tasks()
         self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
 
-    # what the mirrors tell
+    # mirror callbacks
 
     def _on_document_change(self, changes: list[Change]) -> None:
         self._apply_soon()
 
-    def _on_release_change(self, changes: list[Change]) -> None:
+    def _on_rollout_change(self, changes: list[Change]) -> None:
         if not self._tasks:
             self._is_outdated = True  # open() applies it
             return
@@ -158,7 +158,7 @@ class Follower(Openable, Generic[Model]):
         self._apply_soon()
 
     async def _catch_up(self) -> None:
-        """Read the document at least as new as the end of the staged release, then apply."""
+        """Bring the document up to the revision at which the rollout ended, then apply it."""
         retry = Retry(logger, f"configuration {self._key}")
         while self._release.revision > self._mirror.revision:
             try:
@@ -166,13 +166,13 @@ class Follower(Openable, Generic[Model]):
             except ClientError as error:
                 await retry.backoff(error)
             else:
-                if self._release.revision > self._mirror.revision:  # another store
+                if self._release.revision > self._mirror.revision:  # the store was replaced
                     await retry.backoff()
         self._catching_up = None
         self._apply_soon()
 
     def _on_mirror_failed(self, error: ClientError) -> None:
-        logger.log(self._mirror.end_level, "configuration %s is not followed any more: %s", self._key, error)
+        logger.log(self._mirror.end_level, "configuration %s stopped reloading: %s", self._key, error)
 
     def _apply_soon(self) -> None:
         if not self._tasks or self._catching_up is not None:
@@ -203,28 +203,28 @@ class Follower(Openable, Generic[Model]):
             await self._apply()
 
     async def _apply(self) -> None:
-        """Parse what the mirrors have, and swap it in or refuse it. They may move on while it is validated."""
+        """Parse the mirrored state and apply or reject it. The mirrors may advance during validation."""
         self._is_outdated = False
         document, release, revision = dict(self._mirror.state), dict(self._release.state), self._mirror.revision
         self._was_stored |= bool(document)
-        staged = await self._read_release(release)
+        staged = await self._read_rollout(release)
         try:
-            self._take(staged or await self._read(document), {**document, **release}, staged=staged is not None)
+            self._activate(staged or await self._read(document), {**document, **release}, staged=staged is not None)
         except ConfigInvalidError as error:
             error.mod_revision = newest_revision(document)
             if self._current is None:
                 raise
-            self._refuse_document(error)
-            if self._began_without_servers and revision:
-                self._tasks.append(asyncio.get_running_loop().create_task(self._improve(error)))
+            self._reject_document(error)
+            if self._started_offline and revision:
+                self._tasks.append(asyncio.get_running_loop().create_task(self._refresh_fallback(error)))
         if revision and staged is None:
-            self._began_without_servers = False
+            self._started_offline = False
         self._condition.notify_all()
 
-    async def _read_release(self, state: State) -> Usable[Model] | None:
-        """Return the staged release if there is a valid one for this instance."""
+    async def _read_rollout(self, state: State) -> LoadedConfig[Model] | None:
+        """Return the canary rollout if it is valid and targets this instance."""
         item = state.get(self._staged_key)
-        if item is None or item.mod_revision == self._refused_release:
+        if item is None or item.mod_revision == self._rejected_rollout:
             return None
         try:
             release = decode_staged(item.value, item.mod_revision)
@@ -232,29 +232,29 @@ class Follower(Openable, Generic[Model]):
                 return None
             return await self._load(raw_of(release.document, self._format), item.mod_revision)
         except (ValueError, TypeError, KeyError, ConfigInvalidError) as error:
-            self._refused_release = item.mod_revision
+            self._rejected_rollout = item.mod_revision
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
             unchanged = ModRevision(self._key + STAGED) == item.mod_revision
             self._reports.refuse(item.mod_revision, reason, unchanged, None, None)
-            message = f"the staged release of {self._key} is invalid: {reason}"
-            self._refuse(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))
+            message = f"the canary rollout of {self._key} is invalid: {reason}"
+            self._reject(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))
             return None
 
-    async def _improve(self, error: ConfigInvalidError) -> None:
-        """Take a newer version than the one with which the program began while no server could be reached."""
+    async def _refresh_fallback(self, error: ConfigInvalidError) -> None:
+        """After starting offline, switch to a newer valid version if the store has one."""
         await self._fall_back()
         if self.last_error is error:
             self._report_document(error)
         self._condition.notify_all()
 
-    async def _last_good(self, cached: Snapshot | None) -> Usable[Model] | None:
-        """Return the newest valid version that the store or the cache has, None when they have none.
+    async def _last_good(self, cached: Snapshot | None) -> LoadedConfig[Model] | None:
+        """Return the newest valid version in the store or the cache, or None.
 
         Args:
-            cached: What was in force before this process began.
+            cached: The cached state from before this process started.
         """
         found = None
-        if self._mirror.revision:  # else no server can be reached
+        if self._mirror.revision:  # 0 means the cluster is unreachable
             raw, active = self._raw(self._mirror.state), newest_revision(self._mirror.state)
             found = await newest_valid(self._client, self.store, self._binding, self._format, raw, active)
         if cached is not None:
@@ -266,10 +266,10 @@ class Follower(Openable, Generic[Model]):
         return found
 
     async def _fall_back(self, cached: Snapshot | None = None) -> bool:
-        """Use what :meth:`_last_good` returns, else the default; return whether there is any."""
+        """Activate the last good version, or else the default. Return whether a configuration is available."""
         found = await self._last_good(cached)
         if found is None and self._default is not None:
-            found = Usable(self._default, {}, 0)
+            found = LoadedConfig(self._default, {}, 0)
         if found is None or (self._current is not None and found.version <= self._version):
             return self._current is not None
         what = f"version {found.version}" if found.version else "the default"
@@ -279,18 +279,18 @@ class Follower(Openable, Generic[Model]):
             self._prefix + key: kv_pb2.KeyValue(key=self._prefix + key, value=value, mod_revision=found.version)
             for key, value in found.raw.items()
         }
-        self._take(found, {**kept, **self._release.state}, staged=False)
+        self._activate(found, {**kept, **self._release.state}, staged=False)
         self.last_error = error
         return True
 
     def _raw(self, state: State) -> Raw:
         return {key[len(self._prefix) :]: item.value for key, item in state.items()}
 
-    async def _read(self, state: State) -> Usable[Model]:
-        """Return the configuration that a state of the document's keys holds.
+    async def _read(self, state: State) -> LoadedConfig[Model]:
+        """Load the configuration from the state of the document's keys.
 
         Raises:
-            ConfigInvalidError: it holds none that is valid.
+            ConfigInvalidError: The configuration is invalid or missing.
         """
         raw = self._raw(state)
         if raw or (self._applied is not None and not self._applied.raw):
@@ -298,55 +298,55 @@ class Follower(Openable, Generic[Model]):
         if self._keeps and self._was_stored:
             raise ConfigInvalidError(f"{self._key} was deleted: publish it again", reason="it was deleted")
         if self._default is not None:
-            return Usable(self._default, raw, 0)
+            return LoadedConfig(self._default, raw, 0)
         raise ConfigInvalidError(
-            f"there is no configuration at {self._key}: store one, or give default=", reason="it does not exist"
+            f"there is no configuration at {self._key}: store one, or pass default=", reason="it does not exist"
         )
 
-    async def _load(self, raw: Raw, version: int) -> Usable[Model]:
-        if self._applied is not None and raw == self._applied.raw:  # back to what is active
+    async def _load(self, raw: Raw, version: int) -> LoadedConfig[Model]:
+        if self._applied is not None and raw == self._applied.raw:  # same content as the active version
             return replace(self._applied, version=version)
         loaded = await call_user_code(self._binding.load, raw, version)
         if reason := "; ".join(loaded.new_errors(self._applied)):
             raise ConfigInvalidError(f"{self._key} is ambiguous: {reason}", reason=reason)
         return loaded
 
-    def _take(self, new: Usable[Model], state: State, *, staged: bool) -> None:
+    def _activate(self, new: LoadedConfig[Model], state: State, *, staged: bool) -> None:
         """Activate a configuration.
 
         Args:
             new: The configuration.
-            state: The keys of the document and the staged release, for the cache.
-            staged: Whether it is the staged release.
+            state: The keys of the document and the canary rollout, for the cache.
+            staged: Whether ``new`` is the canary version.
         """
         old, self._applied = self._applied, new
         if old is not None and old.raw and not new.raw and self._was_stored:
             logger.warning(
-                'configuration %s was deleted: the default is in force; on_deleted="keep" keeps the last good one',
+                'configuration %s was deleted: using the default; on_deleted="keep" keeps the last good one',
                 self._key,
             )
         self._current = new.model
         self._version = new.version
         self._is_staged = staged
         self.unknown_fields = new.unknown_fields
-        if not self._refused_release or self._refused_release not in _versions(self._release.state):
+        if not self._rejected_rollout or self._rejected_rollout not in _versions(self._release.state):
             self.last_error = None
         self._log_mistakes(new, old)
         if self._cache is not None:
             self._cache.save(state)
         if old is not None and old.model != new.model:
             suffix = " (staged)" if staged else ""
-            logger.info("configuration %s: version %d is in force%s", self._key, new.version, suffix)
+            logger.info("configuration %s: version %d is active%s", self._key, new.version, suffix)
             self._callbacks.tell(old.model, new.model)
 
-    def _log_mistakes(self, new: Usable[Model], old: Usable[Model] | None) -> None:
-        """Log what is valid, and probably not meant."""
+    def _log_mistakes(self, new: LoadedConfig[Model], old: LoadedConfig[Model] | None) -> None:
+        """Warn about content that is valid but probably unintended."""
         if new.raw.get(b"", b"-").strip() == b"":
             logger.warning("configuration %s: the document is empty, so every field has its default", self._key)
         for name, meant in new.unknown_fields.items():
             if old is None or name not in old.unknown_fields:
                 hint = f": did you mean {meant!r}?" if meant else ""
-                logger.warning("configuration %s: %r is no field and has no effect%s", self._key, name, hint)
+                logger.warning("configuration %s: ignoring the unknown field %r%s", self._key, name, hint)
         for note in (*new.notes.warnings, *new.new_errors(old)):
             if old is None or note not in old.notes.warnings:
                 logger.warning("configuration %s uses an ambiguous value: %s", self._key, note)
@@ -358,32 +358,32 @@ class Follower(Openable, Generic[Model]):
         return not problems(self._binding.plain(self._applied.raw), schema, is_yaml=self._format == "yaml")
 
     def _unchanged(self, version: int) -> Compare:
-        """Return the condition that the configuration in force is still this version."""
+        """Return a txn comparison that holds while this version is still active."""
         if self._format is None:
             return ModRevision(f"{self._key}/", prefix=True) < version + 1
         return ModRevision(self._key) == version
 
-    def _refuse_document(self, error: ConfigInvalidError) -> None:
+    def _reject_document(self, error: ConfigInvalidError) -> None:
         self._report_document(error)
-        self._refuse(error)
+        self._reject(error)
 
     def _report_document(self, error: ConfigInvalidError) -> None:
-        """Store that the active version is rejected, and what is used instead, for editors and starting processes."""
+        """Store the rejection of the active version and the version used instead, for editors and new processes."""
         used = self._applied
         is_shared = used is not None and not self._is_staged and 0 < used.version <= self._mirror.revision
         kept = (used.raw, used.version) if used is not None and is_shared else None
         if version := error.mod_revision:
             self._reports.refuse(version, error.reason, self._unchanged(version), self._version, kept)
 
-    def _refuse(self, error: ConfigInvalidError) -> None:
-        """Keep the current configuration, and notify the program."""
+    def _reject(self, error: ConfigInvalidError) -> None:
+        """Keep the current configuration and notify the application."""
         self.refused += 1
         self.last_error = error
-        logger.error("configuration refused: %s; the last good one stays", error)
+        logger.error("configuration rejected: %s; keeping the last good one", error)
         for callback in list(self._invalid_callbacks):
             tell(f"configuration {self._key}: an on_invalid callback", callback, error)
 
-    async def _resync_for_ever(self) -> None:
+    async def _resync_loop(self) -> None:
         while True:
             await asyncio.sleep(self._resync * (0.5 + self._rng.random()))
             try:
@@ -392,21 +392,21 @@ class Follower(Openable, Generic[Model]):
             except ClientError as error:
                 logger.info("configuration %s: %s", self._key, error)
 
-    # life
+    # lifecycle
 
     async def open(self) -> Self:
-        """Read the configuration and begin to follow it.
+        """Load the configuration and start watching for changes.
 
         Raises:
-            ConfigInvalidError: there is none that is valid, neither stored nor cached, and no default.
-            ClientError: the servers could not be asked, and there is neither a cache nor a default.
+            ConfigInvalidError: No valid configuration is stored or cached, and there is no default.
+            ClientError: The initial read failed, and there is no cache or default.
         """
         cached = None if self._cache is None else self._cache.load()
         try:
-            # In this order: a release promoted in between is seen in the document.
+            # Order matters: a rollout promoted between the two reads shows up in the document.
             cached = await self._start(self._release, cached)
             cached = await self._start(self._mirror, cached)
-            self._began_without_servers = self._mirror.revision == 0
+            self._started_offline = self._mirror.revision == 0
             if self._keeps and not self._mirror.state:
                 self._was_stored = await self._last_good(cached) is not None
             try:
@@ -421,7 +421,7 @@ class Follower(Openable, Generic[Model]):
                             f"`kvctl config rollback {options}{self._key} VERSION` goes back to one."
                         )
                     raise
-                self._refuse_document(error)
+                self._reject_document(error)
         except BaseException:
             await shielded(self._stop())
             raise
@@ -431,11 +431,11 @@ class Follower(Openable, Generic[Model]):
         return self
 
     async def _start(self, mirror: Mirror, cached: Snapshot | None) -> Snapshot | None:
-        """Begin to follow; return what to begin with when no server can be reached."""
-        is_release = mirror is self._release
-        may_answer = is_release or self._release.revision > 0
+        """Start a mirror. Return the snapshot to start from if the cluster is unreachable."""
+        is_rollout = mirror is self._release
+        reachable = is_rollout or self._release.revision > 0
         try:
-            await mirror.start(_part(cached, self._staged_key, is_release=is_release), wait=may_answer)
+            await mirror.start(_part(cached, self._staged_key, is_rollout=is_rollout), wait=reachable)
         except (UnavailableError, DeadlineExceededError) as error:
             if self._default is None:
                 raise
@@ -447,10 +447,10 @@ class Follower(Openable, Generic[Model]):
     def _start_tasks(self) -> None:
         loop = asyncio.get_running_loop()
         self._callbacks.start()
-        self._tasks = [loop.create_task(run) for run in (self._resync_for_ever(), self._reports.run(self._fits))]
+        self._tasks = [loop.create_task(run) for run in (self._resync_loop(), self._reports.run(self._fits))]
 
     async def close(self) -> None:
-        """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
+        """Stop watching. ``current`` keeps its last value. Closing completes even if cancelled."""
         for pending in (self._timer, self._applying):
             if pending is not None:
                 pending.cancel()
@@ -470,11 +470,11 @@ class Follower(Openable, Generic[Model]):
             await self._cache.close()
 
 
-def _part(cached: Snapshot | None, release: bytes, *, is_release: bool) -> Snapshot | None:
-    """Return what a cache has of the staged release, or all but that."""
+def _part(cached: Snapshot | None, release: bytes, *, is_rollout: bool) -> Snapshot | None:
+    """Return the part of a cached snapshot that holds the canary rollout, or everything else."""
     if cached is None:
         return None
-    state = {key: item for key, item in cached.state.items() if (key == release) is is_release}
+    state = {key: item for key, item in cached.state.items() if (key == release) is is_rollout}
     return Snapshot(state, cached.age_seconds)
 
 

@@ -1,9 +1,9 @@
-"""What a program says about its configuration to its editors: the schema of its model, and versions that it refused.
+"""Reports from an application to its editors: the model's schema and the versions it rejected.
 
-Both are keys beside the configuration. A refusal is written only while the refused version is in force, and every
-change of the configuration removes them all. A plain put does not, so their number is bounded too.
+Both are stored next to the configuration. A rejection is written only while the rejected version is active, and every
+published change deletes all rejections. A plain put does not, so their number is also capped.
 
-A program that may only read its configuration goes on without telling.
+An application with read-only access keeps running without reporting.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from recipes.errors import ClientError
 logger = logging.getLogger(__name__)
 
 REFUSALS_MAX = 1000
-"""Refusals that are kept for a configuration; each new one deletes a few of the oldest beyond."""
+"""Maximum rejections stored per configuration. Each new one deletes a few of the oldest beyond this limit."""
 
-_TRIMMED_AT_ONCE = 5
+_TRIM_BATCH = 5
 
 
 def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:
-    """Return the configuration and its version at :func:`last_good_key`; None if the key holds none."""
+    """Decode the configuration and version stored at :func:`last_good_key`. Return None if missing or invalid."""
     try:
         record = json.loads(item.value) if item is not None else {}
         return {to_bytes(name): to_bytes(value) for name, value in record["keys"].items()}, int(record["kept"])
@@ -49,15 +49,15 @@ def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:
 
 @dataclass(frozen=True, slots=True)
 class ConfigRefusal:
-    """A process that rejected the active version or the staged release.
+    """A report that a process rejected the active version or the canary rollout.
 
     Attributes:
-        instance: Who: the name that the program gave, by default its host's.
-        version: The version that it refused.
-        reason: What is wrong, with the field's place; without values.
-        when: When it was refused, by the clock of the instance.
-        using: The version that it uses instead of the active one, 0 for its default. None for a staged release, and
-            for processes of release 0.3.0 or earlier, which also report only once per instance name.
+        instance: The instance name, which defaults to the host name.
+        version: The rejected version.
+        reason: The validation error, with field paths but no values.
+        when: The time of the rejection by the instance's clock.
+        using: The version in use instead of the active one, or 0 for the default. None for a canary rollout, and for
+            processes of release 0.3.0 or earlier, which also report only once per instance name.
     """
 
     instance: str
@@ -68,7 +68,7 @@ class ConfigRefusal:
 
 
 def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
-    """Return the refusal that a key holds, None if somebody else wrote it."""
+    """Decode a rejection. Return None if the value is not one."""
     try:
         record = orjson.loads(item.value)
         return ConfigRefusal(
@@ -83,13 +83,13 @@ def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
 
 
 class Reports:
-    """Tells the servers on a task of its own, so that no outage and no missing right holds up the program.
+    """Writes reports from a background task, so that outages and missing permissions never block the application.
 
     Args:
         client: The client.
-        key: The configuration's key.
-        instance: Who this is.
-        schema: The schema of the program's model; None to leave the stored one alone.
+        key: The configuration key.
+        instance: The name of this instance.
+        schema: The model's schema, or None to leave the stored schema unchanged.
     """
 
     def __init__(self, client: Client, key: str, instance: str, schema: dict[str, Json] | None) -> None:
@@ -103,14 +103,14 @@ class Reports:
     def refuse(
         self, version: int, reason: str, unchanged: Compare, using: int | None, kept: tuple[Raw, int] | None
     ) -> None:
-        """Have it told that this instance refused a version.
+        """Queue a report that this instance rejected a version.
 
         Args:
-            version: The refused version.
-            reason: What is wrong.
-            unchanged: Holds as long as that version is there.
+            version: The rejected version.
+            reason: The validation error.
+            unchanged: A comparison that holds while that version is stored.
             using: See :class:`ConfigRefusal`.
-            kept: The configuration that this instance uses instead and its version, if others should start with it.
+            kept: The configuration and version in use instead, if new processes should start with it.
         """
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
         self._condition.notify_all()
@@ -136,9 +136,9 @@ class Reports:
         try:
             await Retry(logger, f"configuration {self._key}").call(step)
         except ClientError as error:
-            logger.info("configuration %s: its editors are not told: %s", self._key, error)
+            logger.info("configuration %s: cannot store the schema or rejection report: %s", self._key, error)
         except RuntimeError:
-            if not self._client._core.channel.closed:  # else the program ends
+            if not self._client._core.channel.closed:  # a closed channel means the process is exiting
                 raise
 
     async def _store_schema(self, own: dict[str, Json], fits: Callable[[Mapping[str, Json]], bool]) -> None:
@@ -163,7 +163,7 @@ class Reports:
             result = await self._client.txn(
                 when=[unchanged, _is_still(key, item)], then=[Put(key, json.dumps(record))], otherwise=[Get(key)]
             )
-            if result or result.range(0).first == item:  # written, or the refused version is gone
+            if result or result.range(0).first == item:  # written, or the rejected version was replaced
                 return
 
     async def _store_refusal(self, refusal: ConfigRefusal, unchanged: Compare) -> None:
@@ -176,7 +176,7 @@ class Reports:
         }
         prefix = refusals_prefix(self._key)
         key = f"{prefix}{refusal.instance}/{os.getpid()}"
-        oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIMMED_AT_ONCE, keys_only=True)
+        oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIM_BATCH, keys_only=True)
         others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
         surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
         await self._client.txn(when=[unchanged], then=[Put(key, orjson.dumps(record)), *map(Delete, surplus)])
@@ -189,10 +189,10 @@ def _is_still(key: str, item: KeyValue | None) -> Compare:
 def _schema_to_store(
     own: dict[str, Json], item: KeyValue | None, fits: Callable[[Mapping[str, Json]], bool]
 ) -> dict[str, Json] | None:
-    """Return the schema that replaces the stored one; None to keep that.
+    """Return the schema to store, or None to keep the stored one.
 
-    A model that only lacks fields is taken for the older one. It may also be a newer one that retired them: its schema
-    is stored as soon as the stored one no longer accepts the configuration in use.
+    A model with a subset of the stored fields is assumed to be older. It may instead be a newer model that removed
+    them, so its schema is stored once the stored schema no longer accepts the configuration in use.
     """
     try:
         stored = orjson.loads(item.value) if item is not None else None

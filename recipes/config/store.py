@@ -1,10 +1,10 @@
-"""The editors' side of a configuration: every change is one txn on the document, its history and its audit.
+"""The editing API of a configuration. Each change updates the document and its history in one txn.
 
-All changes compare the version they replace, so that two editors never overwrite each other: the later one gets a
-:class:`~recipes.errors.ConfigConflictError`, reads again, and decides. An answer that gets lost does no harm, the entry
-in the history tells whether the change happened (:mod:`recipes.client.idempotent_writes`).
+Every change is a compare-and-swap on the version it replaces, so concurrent editors never overwrite each other. The
+loser gets a :class:`~recipes.errors.ConfigConflictError` and can read again. A lost response is harmless, because the
+history entry shows whether the change committed (:mod:`recipes.client.idempotent_writes`).
 
-Keys and values: :mod:`recipes.config`.
+See :mod:`recipes.config` for the key layout.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document
 from recipes.config.keys import refusals_prefix
-from recipes.config.reader import MARK, ConfigReader, Head
+from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.records import (
     Action,
     Audience,
@@ -40,21 +40,21 @@ from recipes.errors import ConfigConflictError, ConfigInvalidError
 logger = logging.getLogger(__name__)
 
 DOCUMENT_BYTES_MAX = 400 * 1024
-"""A change stores the new document, its entry, and perhaps the old one, in a txn of at most 1.5 MiB."""
+"""A change stores the new document, its history entry and possibly the old document in a txn of at most 1.5 MiB."""
 
 TREE_FIELDS_MAX = 50
-"""A change writes every field and deletes those that are gone, in a txn of at most 128 operations."""
+"""A change puts every field and deletes removed fields in a txn of at most 128 operations."""
 
 
 class ConfigStore(ConfigReader):
-    """A configuration as its editors see it.
+    """Publishes, inspects and rolls back versions of a configuration, and manages canary rollouts.
 
     Args:
         client: The client.
-        key: The document's key, or with ``tree`` what the fields' keys begin with.
-        format: How the document is written; by default what the key ends with (``.yaml``, ``.toml``), else JSON.
-        tree: A key per field instead of one document; documents given and returned are then JSON.
-        secrets: Where documents have secrets, as ``ConfigVersion.secrets``; by default what the last change said.
+        key: The document's key, or the key prefix with ``tree``.
+        format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
+        tree: Store one key per field instead of a single document. Documents are then passed and returned as JSON.
+        secrets: The paths of secret fields, as in ``ConfigVersion.secrets``. Defaults to those of the last change.
 
     ::
 
@@ -64,7 +64,7 @@ class ConfigStore(ConfigReader):
         await store.rollback(version, why="it was the network")
     """
 
-    # changing
+    # writing
 
     async def publish(
         self,
@@ -75,20 +75,20 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store a new document; return its version.
+        """Store a new document and return its version.
 
         Args:
-            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
-            why: The reason, for the history.
-            who: Who does it; user and host by default.
-            expect_version: The version that the document is meant to replace, 0 for "there is none"; by default the
-                version in force at the time of the call.
-            timeout: Seconds to try; the client's default when None.
+            document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
+            why: The reason to record in the history.
+            who: The author. Defaults to the current user and host.
+            expect_version: The version to replace, or 0 if none should exist. Defaults to the version that is active at
+                the time of the call.
+            timeout: Timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format, or too large.
-            ConfigConflictError: another version is in force.
-            OutcomeUnknownError: the time passed, and it may or may not have been stored.
+            ConfigInvalidError: The document cannot be parsed or is too large.
+            ConfigConflictError: The active version is not the expected one.
+            OutcomeUnknownError: The call timed out, and the document may or may not have been stored.
         """
         text = await call_user_code(self._text, document)
         return await self._change(Action.PUBLISH, text, 0, why, who, expect_version, timeout)
@@ -102,15 +102,15 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store an old version's document as a new version; return that.
+        """Publish the document of an earlier version again, and return the new version.
 
         Args:
-            version: The old version.
-            why: The reason; likewise the others as in :meth:`publish`.
+            version: The version to roll back to.
+            why: The reason. This and the remaining arguments are as in :meth:`publish`.
 
         Raises:
-            LookupError: the history does not have it (any more).
-            ConfigConflictError: another version than the expected one is in force.
+            LookupError: The version is not, or no longer, in the history.
+            ConfigConflictError: The active version is not the expected one.
         """
         old = await self.version(version, timeout=timeout)
         return await self._change(Action.ROLLBACK, old.document, version, why, who, expect_version, timeout)
@@ -128,8 +128,8 @@ class ConfigStore(ConfigReader):
         when: Sequence[Compare] = (),
         also: Sequence[Operation] = (),
     ) -> int:
-        """Put a document in force."""
-        document = document.removeprefix(MARK)
+        """Make a document the active version."""
+        document = document.removeprefix(BOM)
         raw = self._raw(document)
         head = await self._read(timeout)
         expected = head.version if expect_version is None else expect_version
@@ -169,12 +169,12 @@ class ConfigStore(ConfigReader):
 
     def _conflict(self, expected: int) -> ConfigConflictError:
         was = f"no longer at version {expected}" if expected else "there already"
-        return ConfigConflictError(f"{self.key} is {was}: somebody else changed it; read it and try again")
+        return ConfigConflictError(f"{self.key} is {was}: another client changed it; read it and try again")
 
     def _text(self, document: Storable) -> str:
         if isinstance(document, str):
             return document
-        if is_settings(type(document)):  # without what came from the environment
+        if is_settings(type(document)):  # omit values that came from the environment
             return Binding(self.key, type(document), self._format).write(document)
         try:
             if isinstance(document, bytes):
@@ -205,10 +205,10 @@ class ConfigStore(ConfigReader):
             0, action, document, author() if who is None else who, datetime.now(UTC), why, source, known
         )
 
-    # staged releases
+    # canary rollouts
 
     async def staged(self, *, timeout: float | timedelta | None = None) -> StagedRelease | None:
-        """Return the staged release, None when there is none."""
+        """Return the current canary rollout, or None if there is none."""
         return (await self._read(timeout)).staged
 
     async def stage(
@@ -221,26 +221,26 @@ class ConfigStore(ConfigReader):
         who: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Give a document to some instances only; return its version. It replaces an earlier staged release.
+        """Start a canary rollout of a document to some instances, replacing any current rollout. Return its version.
 
         Args:
-            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
-            percent: To this share of the instances.
-            labels: To those that have all of these labels.
-            why: The reason; likewise the others as in :meth:`publish`.
+            document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
+            percent: The percentage of instances to target.
+            labels: Target only instances that have all of these labels.
+            why: The reason. This and the remaining arguments are as in :meth:`publish`.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format, or too large.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            ConfigInvalidError: The document cannot be parsed or is too large.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         audience = Audience(percent, dict(labels or {}))
-        document = (await call_user_code(self._text, document)).removeprefix(MARK)
+        document = (await call_user_code(self._text, document)).removeprefix(BOM)
         self._raw(document)
         head = await self._read(timeout)
         entry = self._entry(Action.STAGE, document, 0, f"for {audience}" + (f": {why}" if why else ""), who, head)
         assert entry.when is not None
         staged = StagedRelease(0, head.version, document, audience, entry.who, entry.when, why, entry.secrets)
-        return await self._settle(entry, head, Put(self._staged, encode_staged(staged)), timeout)
+        return await self._change_rollout(entry, head, Put(self._staged, encode_staged(staged)), timeout)
 
     async def widen(
         self,
@@ -250,26 +250,26 @@ class ConfigStore(ConfigReader):
         who: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Change whom the staged release is for; return its new version. The arguments are those of :meth:`stage`.
+        """Change the audience of the canary rollout and return its new version. Arguments are as in :meth:`stage`.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            LookupError: There is no rollout.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         audience = Audience(percent, dict(labels or {}))
-        head, staged = await self._staged_release(timeout)
+        head, staged = await self._require_rollout(timeout)
         entry = self._entry(Action.STAGE, staged.document, staged.version, f"now for {audience}", who, head)
         changed = replace(staged, audience=audience)
-        return await self._settle(entry, head, Put(self._staged, encode_staged(changed)), timeout)
+        return await self._change_rollout(entry, head, Put(self._staged, encode_staged(changed)), timeout)
 
     async def promote(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> int:
-        """Put the staged document in force for all, and end the staged release; return the new version.
+        """Make the canary version active for all instances, end the rollout, and return the new version.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: another version came into force since it was staged. Abort it, and stage anew.
+            LookupError: There is no rollout.
+            ConfigConflictError: The active version changed after the rollout started. Abort it and stage again.
         """
-        _, staged = await self._staged_release(timeout)
+        _, staged = await self._require_rollout(timeout)
         return await self._change(
             Action.PROMOTE,
             staged.document,
@@ -283,28 +283,28 @@ class ConfigStore(ConfigReader):
         )
 
     async def abort(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> None:
-        """End the staged release; its instances go back to what all others use.
+        """Abort the canary rollout. Its instances revert to the active version.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            LookupError: There is no rollout.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
-        head, staged = await self._staged_release(timeout)
+        head, staged = await self._require_rollout(timeout)
         entry = self._entry(Action.ABORT, staged.document, staged.version, why, who, head)
-        await self._settle(entry, head, Delete(self._staged), timeout)
+        await self._change_rollout(entry, head, Delete(self._staged), timeout)
 
-    async def _settle(
+    async def _change_rollout(
         self, entry: ConfigVersion, head: Head, change: Operation, timeout: float | timedelta | None
     ) -> int:
-        """Change the staged release, if it is still as it was read."""
+        """Change the canary rollout, provided it has not changed since it was read."""
         seen = 0 if head.staged is None else head.staged.version
         version = await self._commit(entry, head, [ModRevision(self._staged) == seen], [change], timeout)
         if version is None:
-            raise ConfigConflictError(f"somebody else changed the staged release of {self.key}; read it and try again")
+            raise ConfigConflictError(f"another client changed the canary rollout of {self.key}; read it and try again")
         return version
 
-    async def _staged_release(self, timeout: float | timedelta | None) -> tuple[Head, StagedRelease]:
+    async def _require_rollout(self, timeout: float | timedelta | None) -> tuple[Head, StagedRelease]:
         head = await self._read(timeout)
         if head.staged is None:
-            raise LookupError(f"{self.key} has no staged release")
+            raise LookupError(f"{self.key} has no canary rollout")
         return head, head.staged

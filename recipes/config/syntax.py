@@ -1,4 +1,4 @@
-"""Where JSON and YAML are not what people take them for."""
+"""Common JSON and YAML pitfalls: syntax error hints and ambiguous scalars."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _NOT_JSON = (
 
 
 def json_mistake(text: str) -> str:
-    """Return the common mistake in a text that is no JSON, with its line; "" if it has none of them.
+    """Describe a common mistake in invalid JSON, with its line number. Return "" if none is found.
 
     >>> json_mistake('{"url": "http://db",\\n}')
     'line 1 has a trailing comma, which JSON does not allow: remove it'
@@ -36,19 +36,19 @@ def json_mistake(text: str) -> str:
 
 
 def fence_mistake(text: str) -> str:
-    """Return what to say of an unparsable text that was copied with its Markdown fence; "" for any other."""
+    """Return a hint if an unparsable text starts with a Markdown fence, otherwise ""."""
     return f"the first line {_FENCED}" if _FENCE.match(text.lstrip()) else ""
 
 
 class Ambiguous(str):
-    """An unquoted YAML scalar that YAML 1.1 would convert, losing how it was written.
+    """An unquoted YAML scalar that YAML 1.1 would convert, losing its original spelling.
 
-    Examples are ``no``, ``010``, ``1_000``, ``1.10``, ``22:30`` and timestamps. It stays text until the field's type
-    decides (:func:`recipes.config.schema.as_meant`).
+    Examples are ``no``, ``010``, ``1_000``, ``1.10``, ``22:30`` and timestamps. It remains a string until the field's
+    type resolves it (:func:`recipes.config.schema.coerce_scalars`).
 
     Attributes:
-        value: What YAML 1.1 makes of it.
-        tag: Its YAML tag.
+        value: The YAML 1.1 interpretation.
+        tag: The YAML tag.
     """
 
     value: bool | float | date
@@ -63,33 +63,33 @@ class Ambiguous(str):
 
     @property
     def is_octal(self) -> bool:
-        """Whether a leading zero makes it another number in YAML 1.1 than in YAML 1.2, as in ``010``."""
+        """Whether a leading zero gives it different values in YAML 1.1 and YAML 1.2, as in ``010``."""
         return re.fullmatch(r"[-+]?0[0-7_]+", self) is not None and self.value != int(self.replace("_", ""))
 
     @property
     def is_file_mode(self) -> bool:
-        """Whether it is written as file modes are, such as ``0644``: octal is then most likely meant."""
+        """Whether it looks like a file mode such as ``0644``, where octal is most likely intended."""
         return re.fullmatch(r"0[0-7]{3}", self) is not None
 
     def untyped(self) -> bool | float | str:
-        """Return its value for a field without a type: zero-padded digits, times and dates stay text."""
+        """Return the value for an untyped field. Zero-padded digits, times and dates remain strings."""
         if isinstance(self.value, date) or re.search(r":|^[-+]?0[0-9_]+$", self):
             return str(self)
         return self.value
 
 
 class Loader(yaml.SafeLoader):
-    """Reads YAML, and leaves :class:`Ambiguous` scalars to the model."""
+    """A YAML loader that leaves :class:`Ambiguous` scalars for the model to resolve."""
 
 
 class Dumper(yaml.SafeDumper):
-    """Writes what :class:`Loader` has read as it stood there."""
+    """A YAML dumper that preserves the spelling of scalars read by :class:`Loader`."""
 
 
 def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
     try:
         value = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)
-    except (ValueError, KeyError):  # it only looks like one, as 2026-02-30 and 0x_ do
+    except (ValueError, KeyError):  # matches the pattern but is invalid, like 2026-02-30 or 0x_
         return node.value
     is_plain = not isinstance(value, date) and node.value.lower() == str(value).lower()
     return value if is_plain else Ambiguous.of(node, value)

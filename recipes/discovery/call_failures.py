@@ -1,9 +1,8 @@
-"""Whether an exception says that the called instance is in trouble, for the clients that people call services with.
+"""Classify exceptions from common HTTP and gRPC clients as instance failures or caller errors.
 
-The exceptions of httpx, aiohttp, grpcio, requests and urllib are recognised by the names of their classes and bases,
-not of their modules: no library has to be installed, and forks and vendored copies (httpx2, niquests) work too. A
-response with an error status is judged by that: 5xx blames the instance, 4xx the request. A full connection pool, a
-wrong URL and the like are the caller's own trouble.
+Exceptions of httpx, aiohttp, grpcio, requests and urllib are matched by class and base class name, not by module. No
+library has to be installed, and forks and vendored copies (httpx2, niquests) work too. Error responses are classified
+by status: 5xx is an instance failure, 4xx is not. An exhausted connection pool or an invalid URL is a caller error.
 """
 
 from __future__ import annotations
@@ -27,9 +26,9 @@ CONNECTION_ERRORS = frozenset(
         "MaxRetryError(RequestError)",
     }
 )
-"""Classes, each with a direct base, which mean that no response came, or half of one."""
+"""Exception classes, as ``Class(DirectBase)``, that indicate a missing or truncated response."""
 
-CALLERS_ERRORS = frozenset(
+CALLER_ERRORS = frozenset(
     {
         "InvalidHeader(RequestException)",  # requests
         "InvalidSchema(RequestException)",
@@ -43,17 +42,17 @@ CALLERS_ERRORS = frozenset(
         "UnsupportedProtocol(TransportError)",
     }
 )
-"""Classes below those above, or below OSError, that blame the caller."""
+"""Subclasses of the classes above, or of OSError, that indicate a caller error."""
 
 GRPC_FAILURES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "INTERNAL", "UNKNOWN", "DATA_LOSS"})
-"""The status codes that stand for HTTP's 5xx in Google's table, without UNIMPLEMENTED."""
+"""The gRPC codes that Google maps to HTTP 5xx, except UNIMPLEMENTED."""
 
 NOT_IMPLEMENTED = 501
-"""The one 5xx that every instance answers alike."""
+"""Not an instance failure: every instance would return the same status."""
 
 
 def instance_failed(error: BaseException) -> bool:
-    """Return whether an exception says that the called instance is in trouble.
+    """Return whether an exception indicates a failure of the called instance.
 
     >>> instance_failed(ConnectionRefusedError()), instance_failed(TimeoutError()), instance_failed(KeyError("name"))
     (True, True, False)
@@ -64,13 +63,13 @@ def instance_failed(error: BaseException) -> bool:
     status = _http_status(error)
     if status is not None:
         return status >= 500 and status != NOT_IMPLEMENTED
-    if names & CALLERS_ERRORS:
+    if names & CALLER_ERRORS:
         return False
     return isinstance(error, OSError | HTTPException) or not names.isdisjoint(CONNECTION_ERRORS)
 
 
 def _http_status(error: BaseException) -> int | None:
-    """Return the status of the answer that an exception is about: httpx, requests; aiohttp; urllib, tornado."""
+    """Return the HTTP status carried by an exception of httpx, requests, aiohttp, urllib or tornado."""
     response = getattr(error, "response", None)
     for status in (
         getattr(response, "status_code", None),

@@ -1,9 +1,8 @@
-"""Finding the instances of a service: a view kept in memory, current, and usable while the servers are away.
+"""A live, in-memory view of a service's instances that stays usable while the cluster is unreachable.
 
-The view lists at a revision and follows from there (:mod:`recipes._core.prefix_mirror`); reading it never asks a
-server. A record that cannot be read is left out, logged and counted; the others stay usable. With a file cache the view
-can be opened while no server can be reached: the view has the last known instances then, says how old they are, and
-catches up by itself.
+The view lists the instances, then watches from that revision (:mod:`recipes._core.prefix_mirror`). Reads never contact
+a server. Invalid records are skipped, logged and counted. With a file cache, the view can be opened during an outage:
+it serves the last known instances, reports their age, and catches up automatically.
 """
 
 from __future__ import annotations
@@ -31,17 +30,17 @@ from recipes.formats import Format, Native, NoInstanceRecordError
 logger = logging.getLogger("recipes.discovery")
 
 TAG_SETS_MAX = 64
-"""For so many sets of tags a view remembers which instances have them."""
+"""Maximum number of tag filters whose results a view caches."""
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceChange:
-    """One change of a view.
+    """An instance was added to, changed in or removed from a view.
 
     Attributes:
-        kind: What happened.
-        instance: The instance as it is now, or was last.
-        revision: The revision at which the view saw it.
+        kind: The type of change.
+        instance: The current record, or the last known record if removed.
+        revision: The revision at which the view observed the change.
     """
 
     kind: Literal["added", "changed", "removed"]
@@ -53,21 +52,21 @@ Listener = Callable[[InstanceChange], object]
 
 
 class Discovery(Openable):
-    """The live instances of a service; made by ``Registry.discover``.
+    """A live view of a service's instances, with client-side load balancing. Created by ``Registry.discover``.
 
     Args:
         client: The client.
-        service: The service's name.
-        strategy: How :meth:`pick` chooses.
-        tags: Only instances that have all of these.
-        ejection: When an instance whose calls fail is left out for a while; never when None.
-        cache: A file that keeps the view.
-        wait: Whether opening the view fails when no server can be reached and there is no cache.
-        format: How records are written.
+        service: The service name.
+        strategy: The load-balancing strategy used by :meth:`pick`.
+        tags: Include only instances that have all of these tags.
+        ejection: The policy for temporarily ejecting failing instances. None disables ejection.
+        cache: Path of a file in which to cache the view.
+        wait: If True, opening fails when the cluster is unreachable and there is no cache.
+        format: The record format.
 
     Attributes:
-        service: The service's name.
-        invalid_records: How many records could not be read.
+        service: The service name.
+        invalid_records: The number of records that could not be decoded.
 
     ::
 
@@ -108,20 +107,20 @@ class Discovery(Openable):
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Leave the calls under way to the parent; the mirror follows by itself."""
+        """Reset the in-flight counts, which belong to the parent. The mirror resumes on its own."""
         self._outstanding = {}
 
     # reading
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """All known instances, ordered by id, whatever their status."""
+        """All known instances regardless of status, sorted by ID."""
         self._mirror.check_begun()
         return tuple(self._instances[key] for key in sorted(self._instances))
 
     @property
     def available(self) -> tuple[Instance, ...]:
-        """The instances that want calls, ordered by id."""
+        """The instances with status ``up``, sorted by ID."""
         if self._ready is None:
             self._ready = tuple(instance for instance in self.instances if instance.status is Status.UP)
         return self._ready
@@ -133,43 +132,43 @@ class Discovery(Openable):
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the view lost contact with the cluster, or 0 while connected."""
         return self._mirror.stale_seconds
 
     def pick(self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()) -> Instance:
-        """Choose an instance for a call.
+        """Select an instance for a call.
 
         Args:
-            strategy: Choose by this one instead of the view's.
-            key: What the call is about, for :class:`~recipes.discovery.load_balancing.Rendezvous`.
-            tags: Only among the instances that have all of these.
+            strategy: Overrides the view's strategy for this call.
+            key: The routing key for :class:`~recipes.discovery.load_balancing.Rendezvous`.
+            tags: Consider only instances that have all of these tags.
 
         Raises:
-            NoInstanceError: no instance wants calls.
+            NoInstanceError: No matching instance is up.
         """
         candidates: Sequence[Instance] = self.available
         wanted = frozenset(tags)
         if wanted:
-            candidates = self._having(wanted)
+            candidates = self._with_tags(wanted)
         if not candidates:
-            raise NoInstanceError(self._why_none(wanted))
+            raise NoInstanceError(self._no_instance_message(wanted))
         if self._outliers is not None:
             candidates = self._outliers.keep(candidates)
         return ask((strategy or self._strategy).pick, candidates, self._outstanding, key)
 
-    def _having(self, tags: frozenset[str]) -> tuple[Instance, ...]:
+    def _with_tags(self, tags: frozenset[str]) -> tuple[Instance, ...]:
         if tags not in self._tagged:
             if len(self._tagged) >= TAG_SETS_MAX:
                 self._tagged.clear()
             self._tagged[tags] = tuple(instance for instance in self.available if tags.issubset(instance.tags))
         return self._tagged[tags]
 
-    def _why_none(self, tags: frozenset[str]) -> str:
+    def _no_instance_message(self, tags: frozenset[str]) -> str:
         text = f"service {self.service!r} has no instance"
         if tags and self.available:
             return f"{text} with the tags {', '.join(sorted(tags))}; {len(self.available)} without"
         if not self._mirror.revision and not self._instances:
-            return f"{text} that is known: no server has been reached yet; wait_for() waits for one"
+            return f"{text} yet: no server has been reached; wait_for() waits for one"
         others = f"; {len(self._instances)} known, none of them up" if self._instances else ""
         return f"{text}{others}; wait_for() waits for one"
 
@@ -177,12 +176,12 @@ class Discovery(Openable):
     async def borrow(
         self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()
     ) -> AsyncIterator[Instance]:
-        """Choose an instance, count it as busy during the body, and report how it went.
+        """Select an instance, count the block as an in-flight call to it, and record the outcome.
 
-        The arguments are those of :meth:`pick`.
+        Takes the same arguments as :meth:`pick`.
 
         Raises:
-            NoInstanceError: no instance wants calls.
+            NoInstanceError: No matching instance is up.
         """
         instance = self.pick(strategy=strategy, key=key, tags=tags)
         counts = self._outstanding
@@ -201,42 +200,46 @@ class Discovery(Openable):
                 del counts[instance.id]
 
     def report(self, instance: Instance, *, failed: bool) -> None:
-        """Tell how a call went, for those who do not use :meth:`borrow`; matters with ``ejection``.
+        """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
 
         Args:
-            instance: Whom it went to.
-            failed: Whether the instance is to blame.
+            instance: The instance that was called.
+            failed: Whether the call failed because of the instance.
         """
         if self._outliers is not None and self._outliers.report(instance.id, failed=failed):
-            logger.warning("service %s: calls to %s fail; leaving it out for a while", self.service, instance.address)
+            logger.warning(
+                "service %s: calls to %s are failing; ejecting it temporarily", self.service, instance.address
+            )
 
     async def wait_for(
         self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | timedelta | None = None
     ) -> Discovery:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition is true. It is evaluated after every change.
 
         Args:
-            condition: What to wait for; by default that an instance wants calls.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate on the view. By default, waits until an instance is up.
+            timeout: Seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: it did not come true in time.
+            TimeoutError: The condition was not met in time.
         """
         holds = condition if condition is not None else _has_available
         await self._condition.wait_for(
-            lambda: ask(holds, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
+            lambda: ask(holds, self), timeout, lambda time: f"{self!r}: the condition was not met within {time}"
         )
         return self
 
     def on_change(self, listener: Listener) -> Listener:
-        """Have ``listener(change)`` called on the loop at each change; usable as a decorator. It must not block."""
+        """Register ``listener(change)`` to run on the event loop for each change. Usable as a decorator; must not
+        block.
+        """
         self._listeners.append(check_function("listener", listener))
         return listener
 
-    # following
+    # watching
 
     def _changed(self, changes: list[Change]) -> None:
-        told = []
+        events = []
         for change in changes:
             instance_id = to_text(change.key[self._cut :])
             before = self._instances.get(instance_id)
@@ -244,17 +247,17 @@ class Discovery(Openable):
             if after is not None:
                 self._instances[instance_id] = after
                 if before != after:
-                    told.append(InstanceChange("changed" if before else "added", after, change.revision))
+                    events.append(InstanceChange("changed" if before else "added", after, change.revision))
             elif before is not None:
                 del self._instances[instance_id]
                 if self._outliers is not None:
                     self._outliers.forget(instance_id)
-                told.append(InstanceChange("removed", before, change.revision))
+                events.append(InstanceChange("removed", before, change.revision))
         self._ready = None
         self._tagged.clear()
         if self._cache is not None:
             self._cache.save(self._mirror.state)
-        for happened in told:
+        for happened in events:
             for listener in list(self._listeners):
                 tell(f"service {self.service}: a listener", listener, happened)
         self._condition.notify_all()
@@ -266,21 +269,21 @@ class Discovery(Openable):
             return None
         except (ValueError, TypeError) as error:
             self.invalid_records += 1
-            logger.warning("service %s: the record of %s is left out: %s", self.service, instance_id, error)
+            logger.warning("service %s: skipping the invalid record of %s: %s", self.service, instance_id, error)
             return None
         return instance if self._tags.issubset(instance.tags) else None
 
     def _failed(self, error: ClientError) -> None:
-        logger.log(self._mirror.end_level, "service %s: the view does not follow any more: %s", self.service, error)
+        logger.log(self._mirror.end_level, "service %s: the view stopped updating: %s", self.service, error)
         self._condition.end(error)
 
-    # life
+    # lifecycle
 
     async def open(self) -> Self:
-        """List the instances and begin to follow.
+        """List the instances and start watching for changes.
 
         Raises:
-            ClientError: the servers could not be asked, and there is no cache to begin with.
+            ClientError: The initial read failed and there is no cache.
         """
         known = None if self._cache is None else self._cache.load()
         if known is None and not self._wait:
@@ -289,7 +292,7 @@ class Discovery(Openable):
         return self
 
     async def close(self) -> None:
-        """Stop following."""
+        """Stop watching."""
         await self._mirror.close()
         if self._cache is not None:
             await self._cache.close()

@@ -1,7 +1,7 @@
-"""The health check of a registration: asked again and again, and what it says about the instance.
+"""Periodic health checks for a registration.
 
-A check often calls the program's own address, which answers only once the program has started. So the start waits for
-one answer, and not for long; until the first success the check is asked in quick succession.
+A check often calls the application's own address, which responds only after startup. Startup therefore waits briefly
+for a single result, and the check is retried quickly until it first passes.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from recipes._base.callables import check_function, perform
 logger = logging.getLogger("recipes.registration.healthcheck")
 
 Check: TypeAlias = Callable[[], Awaitable[bool] | bool]
-"""Returns whether the instance can do its work; an exception means that it cannot."""
+"""Returns whether the instance is healthy. An exception counts as a failure."""
 
 CHECK_FAILURES = 2
-"""Health checks that fail in a row before the instance is taken out: one may have met a busy moment."""
+"""Consecutive failed checks before the instance is deregistered. A single failure may be a load spike."""
 
 FIRST_CHECK_SECONDS = 1.0
-"""How long the start waits for the first answer: a program that is not serving yet may accept a call and be silent."""
+"""Timeout of the first check at startup. An application that is not serving yet may accept a call but not respond."""
 
 RECHECK_SECONDS_MIN = 0.05
-"""The first pause between two checks before the first success; each is twice as long as the one before it."""
+"""Initial delay between checks. It doubles each time until the first success."""
 
 
 class HealthCheck:
-    """Asks a check, and keeps the verdict.
+    """Runs a health check periodically and tracks the result.
 
     Args:
-        check: The application's function.
-        interval: Seconds between two checks, and the most that one may take.
-        what: Whose health it is, for the log.
-        on_change: Called on the loop when the verdict changes.
-        failures: How many checks have to fail in a row.
+        check: The application's check function.
+        interval: Seconds between checks; also the timeout of each check.
+        what: The name to use in log messages.
+        on_change: Called on the event loop when ``healthy`` changes.
+        failures: Consecutive failures before the instance is unhealthy.
 
     Attributes:
-        healthy: The verdict; false until the first success.
+        healthy: The current result. False until the first success.
     """
 
     def __init__(self, check: Check, interval: float, what: str, on_change: Callable[[], None], failures: int) -> None:
@@ -49,48 +49,48 @@ class HealthCheck:
         self._what = what
         self._on_change = on_change
         self._has_passed = False
-        self._asked: asyncio.Task[bool] | None = None
+        self._running: asyncio.Task[bool] | None = None
         self.healthy = False
 
-    async def ask_first(self) -> None:
-        """Ask once, for the start."""
+    async def check_first(self) -> None:
+        """Run the initial check at startup."""
         self.healthy = self._has_passed = await self._passes(min(self._interval, FIRST_CHECK_SECONDS))
         if not self.healthy:
-            logger.info("%s: registered as soon as its health check passes", self._what)
+            logger.info("%s: waiting for the health check to pass before registering", self._what)
 
     async def run(self) -> None:
-        """Ask for ever."""
+        """Run checks until cancelled."""
         failures = 0
-        pause = self._interval if self._has_passed else min(self._interval, RECHECK_SECONDS_MIN)
+        delay = self._interval if self._has_passed else min(self._interval, RECHECK_SECONDS_MIN)
         while True:
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             passed = await self._passes(self._interval)
-            if self._asked is not None:
-                self._asked.cancel()
+            if self._running is not None:
+                self._running.cancel()
             self._has_passed |= passed
-            pause = self._interval if self._has_passed else min(self._interval, pause * 2)
+            delay = self._interval if self._has_passed else min(self._interval, delay * 2)
             failures = 0 if passed else failures + 1
             healthy = passed or (self.healthy and failures < self._failures)
             if healthy is not self.healthy:
                 self.healthy = healthy
                 if healthy:
-                    logger.info("%s: its health check passes", self._what)
+                    logger.info("%s: health check passed", self._what)
                 else:
-                    logger.warning("%s: its health check failed; taking it out", self._what)
+                    logger.warning("%s: health check failed; deregistering the instance", self._what)
                 self._on_change()
 
     async def _passes(self, seconds: float) -> bool:
-        """Return the answer of the check that is under way, or of a new one; false when there is none in time."""
-        if self._asked is None:
-            self._asked = asyncio.get_running_loop().create_task(self._ask())
-        await asyncio.wait({self._asked}, timeout=seconds)
-        if not self._asked.done():
-            logger.info("%s: health check: no answer in %g s", self._what, seconds)
+        """Return the result of the running check, starting one if needed. Return False on timeout."""
+        if self._running is None:
+            self._running = asyncio.get_running_loop().create_task(self._run_check())
+        await asyncio.wait({self._running}, timeout=seconds)
+        if not self._running.done():
+            logger.info("%s: health check timed out after %g s", self._what, seconds)
             return False
-        asked, self._asked = self._asked, None
-        return not asked.cancelled() and asked.result()
+        finished, self._running = self._running, None
+        return not finished.cancelled() and finished.result()
 
-    async def _ask(self) -> bool:
+    async def _run_check(self) -> bool:
         try:
             return bool(await perform(self._check))
         except Exception as error:
@@ -98,6 +98,6 @@ class HealthCheck:
             return False
 
     def stop(self) -> None:
-        """Give up the check that is under way. A function on a thread cannot be ended, and is not waited for."""
-        if self._asked is not None:
-            self._asked.cancel()
+        """Cancel the running check. A function running in a thread cannot be interrupted and is abandoned."""
+        if self._running is not None:
+            self._running.cancel()

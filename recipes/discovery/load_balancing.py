@@ -1,13 +1,13 @@
-"""Choosing one instance of many, and leaving out for a while those that fail.
+"""Client-side load-balancing strategies and outlier ejection.
 
-A strategy sees the instances that want calls, and remembers what it needs. Which strategy for what:
+A strategy receives the instances that are up and may keep its own state. When to use which:
 
-- :class:`RoundRobin`: calls that cost the same;
-- :class:`WeightedRandom`: instances of different size;
-- :class:`LeastOutstanding`: calls that cost very different; needs ``borrow()``;
-- :class:`TwoChoices`: the same for many callers, who must not all run to the one idle instance;
-- :class:`Rendezvous`: calls for one key go to one instance, and most of them stay there when instances come and go;
-- :class:`ZoneFirst`: near instances first, by any of the above.
+- :class:`RoundRobin`: calls of similar cost;
+- :class:`WeightedRandom`: instances of different capacity;
+- :class:`LeastOutstanding`: calls of widely varying cost; requires ``borrow()``;
+- :class:`TwoChoices`: the same with many callers, which must not all rush to one idle instance;
+- :class:`Rendezvous`: key affinity; most keys keep their instance when instances are added or removed;
+- :class:`ZoneFirst`: prefers the local zone, using any of the above.
 """
 
 from __future__ import annotations
@@ -35,21 +35,21 @@ _ID = attrgetter("id")
 
 
 class Strategy(Protocol):
-    """Chooses an instance for a call."""
+    """A load-balancing strategy: selects an instance for each call."""
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
-        """Return one of ``instances``, which is not empty and ordered by id.
+        """Return one of ``instances``.
 
         Args:
-            instances: Those that want calls.
-            outstanding: Calls under way by instance id, as counted by ``borrow()``; missing means none.
-            key: What the call is about, for strategies that send the same to the same.
+            instances: The instances that are up, sorted by ID. Never empty.
+            outstanding: In-flight calls per instance ID, as counted by ``borrow()``. A missing ID means zero.
+            key: The routing key, for strategies with key affinity.
         """
         ...
 
 
 class _Derived(Generic[T]):
-    """Remembers what a function made of the instances: a view hands over the same tuple until it changes."""
+    """Caches a value derived from the instances. A view passes the same tuple until it changes."""
 
     def __init__(self, derive: Callable[[Sequence[Instance]], T]) -> None:
         self._derive = derive
@@ -63,7 +63,7 @@ class _Derived(Generic[T]):
 
 
 class RoundRobin:
-    """Each in turn; goes on after the last chosen id when instances come and go."""
+    """Round-robin load balancing. When the instances change, it continues after the last selected ID."""
 
     def __init__(self) -> None:
         self._last = ""
@@ -76,10 +76,10 @@ class RoundRobin:
 
 
 class WeightedRandom:
-    """By chance, in proportion to the weights.
+    """Random load balancing in proportion to instance weights.
 
     Args:
-        rng: The source of chance.
+        rng: The random number generator.
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
@@ -87,15 +87,15 @@ class WeightedRandom:
         self._weights = _Derived(_cumulative_weights)
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
-        """Return an instance by chance."""
+        """Return a random instance."""
         return self._rng.choices(instances, cum_weights=self._weights.of(instances))[0]
 
 
 class LeastOutstanding:
-    """The one with the fewest calls under way for its weight, drawn by chance among equals. Needs ``borrow()``.
+    """Selects the instance with the fewest in-flight calls per weight, breaking ties randomly. Requires ``borrow()``.
 
     Args:
-        rng: The source of chance.
+        rng: The random number generator.
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
@@ -109,17 +109,17 @@ class LeastOutstanding:
 
 
 class TwoChoices:
-    """The less busy one of two drawn by chance (Mitzenmacher, The Power of Two Choices, 2001). Needs ``borrow()``.
+    """Selects the less busy of two random instances (Mitzenmacher, Power of Two Choices, 2001). Requires ``borrow()``.
 
     Args:
-        rng: The source of chance.
+        rng: The random number generator.
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
         self._rng = rng if rng is not None else random.Random()
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
-        """Return the less busy one of two."""
+        """Return the less busy of two random instances."""
         if len(instances) == 1:
             return instances[0]
         one, other = self._rng.sample(instances, 2)
@@ -127,10 +127,10 @@ class TwoChoices:
 
 
 class Rendezvous:
-    """The same instance for the same ``key``, in proportion to the weights (highest random weight, Thaler 1998).
+    """Weighted rendezvous hashing (Thaler 1998): the same ``key`` always maps to the same instance.
 
-    When an instance goes, only its keys move; when one comes, it takes its share from all. Every process chooses the
-    same.
+    Removing an instance moves only its own keys. A new instance takes its share from all others. Every process computes
+    the same mapping.
 
     >>> three = [Instance("cache", name, f"{name}:1") for name in "abc"]
     >>> chosen = [Rendezvous().pick(three, {}, key=f"user-{number}").id for number in range(8)]
@@ -141,24 +141,24 @@ class Rendezvous:
     """
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
-        """Return the key's instance.
+        """Return the instance that ``key`` maps to.
 
         Raises:
-            ValueError: no key was given.
+            ValueError: ``key`` is None.
         """
         if key is None:
-            raise ValueError('Rendezvous chooses by key: pick(key="...") or borrow(key="...")')
+            raise ValueError('Rendezvous requires a key: use pick(key="...") or borrow(key="...")')
         return max(instances, key=lambda instance: (_score(instance, key), instance.id))
 
 
 class ZoneFirst:
-    """Instances of the caller's zone while there are enough, else any.
+    """Zone-aware load balancing: prefers the caller's zone and falls back to all instances.
 
     Args:
         zone: The caller's zone.
-        strategy: How to choose among them; :class:`RoundRobin` by default.
-        field: The field of the metadata that names an instance's zone.
-        least: How many instances the caller's zone must have. With fewer, calls go to all zones, so that the last
+        strategy: Selects among the candidates. Defaults to :class:`RoundRobin`.
+        field: The metadata key that holds an instance's zone.
+        least: Minimum number of instances in the caller's zone. With fewer, calls go to all zones so that the remaining
             instances are not overloaded.
     """
 
@@ -173,7 +173,7 @@ class ZoneFirst:
         return tuple(instance for instance in instances if instance.metadata.get(self._field) == self._zone)
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
-        """Return a near instance if there are enough."""
+        """Return an instance in the caller's zone if it has enough, otherwise one from any zone."""
         near = self._near.of(instances)
         return self._strategy.pick(near if len(near) >= self._least else instances, outstanding, key)
 
@@ -183,18 +183,17 @@ _ERRORS: tuple[type[BaseException], ...] = (OSError, TimeoutError)
 
 @dataclass(frozen=True, slots=True)
 class Ejection:
-    """When an instance is left out because calls to it fail.
+    """Outlier ejection policy: temporarily stop selecting an instance whose calls fail.
 
     Attributes:
-        failures: So many failures in a row.
-        seconds: For so long, the first time; twice as long the next time and so on, until a call succeeds.
-        seconds_max: But never longer.
-        share_max: At most this share of the instances is left out at a time. When all fail, the fault is elsewhere, and
-            those that are left would drown.
-        errors: Exceptions that count as failures when they leave the body of ``borrow()``. By default also those of
-            httpx, aiohttp, grpcio, requests and urllib that blame the instance: no answer, half of one, or a status of
-            5xx.
-        is_failure: Whether an exception counts, instead of ``errors``: a function that takes the exception.
+        failures: Consecutive failures that trigger an ejection.
+        seconds: Duration of the first ejection. It doubles with each further ejection until a call succeeds.
+        seconds_max: Maximum duration of an ejection.
+        share_max: Maximum fraction of instances ejected at a time. If all fail, the cause lies elsewhere, and ejecting
+            more would overload the rest.
+        errors: Exception types that count as failures when raised in a ``borrow()`` block. The default also covers
+            connection errors, truncated responses and 5xx statuses from httpx, aiohttp, grpcio, requests and urllib.
+        is_failure: A predicate on the exception. Overrides ``errors``.
     """
 
     failures: int = 5
@@ -228,10 +227,10 @@ class Ejection:
 
 
 class Outliers:
-    """Counts failures by instance id, and says who is left out now.
+    """Counts failures per instance ID and tracks which instances are ejected.
 
     Args:
-        ejection: The rule.
+        ejection: The ejection policy.
         clock: Returns the time in seconds.
     """
 
@@ -242,10 +241,10 @@ class Outliers:
         self._times: dict[str, int] = {}
         self._until: dict[str, float] = {}
         self._kept = _Derived(self._without_ejected)
-        self._valid_until = -math.inf  # till when the same are left out
+        self._valid_until = -math.inf  # when the ejected set next changes
 
     def report(self, instance_id: str, *, failed: bool) -> bool:
-        """Note how a call went; return whether that leaves the instance out."""
+        """Record the outcome of a call. Return whether it ejected the instance."""
         if not failed:
             self._failures.pop(instance_id, None)
             self._times.pop(instance_id, None)
@@ -260,11 +259,11 @@ class Outliers:
         )
         self._until[instance_id] = self._clock() + seconds
         self._valid_until = -math.inf
-        self._failures[instance_id] = self._ejection.failures - 1  # back on trial: one more failure is enough
+        self._failures[instance_id] = self._ejection.failures - 1  # on probation: one more failure ejects it
         return True
 
     def keep(self, instances: Sequence[Instance]) -> Sequence[Instance]:
-        """Return the instances that are not left out now, their order kept."""
+        """Return the instances that are not ejected, preserving their order."""
         if not self._until:
             return instances
         time = self._clock()
@@ -278,14 +277,14 @@ class Outliers:
         out = sorted((until, name) for name, until in self._until.items())
         present = {instance.id for instance in instances}
         ejected = [name for _, name in out if name in present]
-        # The longest out stay out; the others are asked again when too many are.
+        # Over the limit, keep the ejections that expire last and readmit the other instances.
         allowed = math.floor(len(instances) * self._ejection.share_max)
-        left_out = set(ejected[len(ejected) - min(len(ejected), allowed) :])
-        kept = [instance for instance in instances if instance.id not in left_out]
+        excluded = set(ejected[len(ejected) - min(len(ejected), allowed) :])
+        kept = [instance for instance in instances if instance.id not in excluded]
         return tuple(kept) if isinstance(instances, tuple) else kept
 
     def forget(self, instance_id: str) -> None:
-        """Forget an instance that is gone: whoever takes its id begins anew."""
+        """Drop the state of a removed instance, so that a new one with the same ID starts clean."""
         self._failures.pop(instance_id, None)
         self._times.pop(instance_id, None)
         self._until.pop(instance_id, None)
@@ -301,7 +300,7 @@ def _load(instance: Instance, outstanding: Mapping[str, int]) -> float:
 
 
 def _score(instance: Instance, key: str) -> float:
-    """Return a number whose maximum falls on each instance in proportion to its weight, differently for each key."""
+    """Return the weighted rendezvous hash score of an instance for a key."""
     digest = blake2b(f"{instance.id}\0{key}".encode("utf-8", "surrogateescape"), digest_size=8).digest()
-    fraction = ((int.from_bytes(digest, "big") >> 12) + 0.5) / 2.0**52  # above 0 and below 1 also when rounded
+    fraction = ((int.from_bytes(digest, "big") >> 12) + 0.5) / 2.0**52  # strictly in (0, 1), even after rounding
     return -instance.weight / math.log(fraction)

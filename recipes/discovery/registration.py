@@ -1,20 +1,20 @@
-"""One instance of a service, kept registered: a leased record that stays as long as its process does.
+"""Keep a service instance registered with a leased record for as long as its process runs.
 
-A registration is a wish that a task keeps true: whatever happened (the session was lost, somebody deleted or
-overwrote the key, the record was updated), the task makes a session if there is none and puts the *current* record.
-Updates are puts, never delete and create, so nobody who follows sees a gap.
+A background task reconciles the stored record with the desired one. After any change (lost session, deleted or
+overwritten key, local update) it opens a session if needed and puts the *current* record. Updates are puts, never a
+delete followed by a create, so watchers see no gap.
 
-What the console writes into the record as a wish, "take no more calls" say, is taken over: it holds until it is taken
-back, or until the process ends.
+The console can request a status, such as draining, in the record's ``wish`` field. The override lasts until it is
+cleared or the process exits.
 
-With a health check the record is there only while the check passes: when it has failed for good the session is ended,
-which takes the record out at once, and when it passes again the instance is registered anew. The session is then
-renewed on the application's loop, so a process that hangs falls out too.
+With a health check, the record exists only while the instance is healthy. When it becomes unhealthy, the session is
+closed, which deletes the record immediately. When it recovers, it is registered again. The session is kept alive from
+the application's event loop in this mode, so a hung process is deregistered too.
 
-A registration belongs to the process that opened it. A forked child has none until the program registers there: the
-record, its key and its lease stay the parent's.
+A registration belongs to the process that opened it. The record, key and lease stay with the parent after a fork; a
+child must register separately.
 
-How the record is written is :mod:`recipes.formats`; finding instances is :mod:`recipes.discovery.discovery`.
+See :mod:`recipes.formats` for record formats and :mod:`recipes.discovery.discovery` for finding instances.
 """
 
 from __future__ import annotations
@@ -50,28 +50,28 @@ from recipes.formats import Format, Native, SkyDns
 logger = logging.getLogger("recipes.registration")
 
 ID_BYTES = 8
-"""Random bytes in the id of an instance that was given none."""
+"""Number of random bytes in a generated instance ID."""
 
 
 class RegistrationState(StrEnum):
-    """Whether others can find the instance."""
+    """The lifecycle state of a :class:`Registration`."""
 
     NOT_OPEN = "not open"
-    """Nothing was done yet: a registration works between ``open()`` and ``close()``."""
+    """``open()`` has not been called yet."""
     PENDING = "pending"
-    """It registers as soon as a server can be reached and the health check passes."""
+    """Waiting for the cluster to be reachable and the health check to pass."""
     REGISTERED = "registered"
     CLOSED = "closed"
 
 
 class Registration(Openable):
-    """One instance, kept registered until closed; made by ``Registry.register``.
+    """Keeps a service instance registered until closed. Created by ``Registry.register``.
 
     Attributes:
-        registrations: How many times the record was written.
+        registrations: The number of times the record has been written.
     """
 
-    _state = RegistrationState.CLOSED  # until the constructor is through: nobody is told of one that was refused
+    _state = RegistrationState.CLOSED  # until __init__ succeeds, so that __del__ does not warn if it raises
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Registration(Openable):
     ) -> None:
         self._client = client
         self._instance = instance
-        self._wish: Status | None = None
+        self._requested_status: Status | None = None
         self._format = format
         self._ttl = ttl
         self._wait = wait
@@ -97,9 +97,9 @@ class Registration(Openable):
         self._check = (
             None
             if check is None
-            else HealthCheck(check, check_interval, f"registration of {instance}", self._touch, check_failures)
+            else HealthCheck(check, check_interval, f"registration of {instance}", self._mark_dirty, check_failures)
         )
-        format.encode(instance, ttl)  # what the format cannot say is refused here, not later
+        format.encode(instance, ttl)  # fail early if the format cannot represent the instance
         self._key = self._key_of(instance)
         self._has_random_id = has_random_id
         self._origin: Origin | None = None
@@ -109,9 +109,9 @@ class Registration(Openable):
         self._stored: Instance | None = None
         self._task: asyncio.Task[None] | None = None
         self._checking: asyncio.Task[None] | None = None
-        self._wishes = Condition()
+        self._wakeup = Condition()
         self._dirty = False
-        self._leaving = False
+        self._closing = False
         self._condition = Condition()
         self.registrations = 0
         self._state = RegistrationState.NOT_OPEN
@@ -121,37 +121,39 @@ class Registration(Openable):
         return to_bytes(self._format.prefix(instance.service) + instance.id)
 
     def after_fork(self) -> None:
-        """Have nothing in a forked child: the record is the parent's. One that was not opened can be opened there."""
+        """Drop the parent's session and tasks in a forked child. An unopened registration can still be opened."""
         keep((self._session, self._subscription, self._task, self._checking))
         self._session = self._subscription = self._task = self._checking = None
-        if self._origin is None and self._has_random_id:  # or all children would register the same one
+        if self._origin is None and self._has_random_id:  # otherwise all children would share one ID
             self._instance = replace(self._instance, id=secrets.token_hex(ID_BYTES))
             self._key = self._key_of(self._instance)
 
     @property
     def instance(self) -> Instance:
-        """The record as it is meant to be, with what was asked of the instance from outside."""
-        if self._wish is None:
+        """The desired record, including any status override requested by an operator."""
+        if self._requested_status is None:
             return self._instance
-        return replace(self._instance, status=self._instance.status.at_most(self._wish), wish=self._wish)
+        return replace(
+            self._instance, status=self._instance.status.at_most(self._requested_status), wish=self._requested_status
+        )
 
     @property
     def state(self) -> RegistrationState:
-        """Whether others can find the instance, as far as this process knows."""
+        """The state of the registration, as far as this process knows."""
         if self._origin is not None and self._origin.is_parent:
             return RegistrationState.CLOSED
-        if self._state is RegistrationState.PENDING and self._is_true():
+        if self._state is RegistrationState.PENDING and self._is_synced():
             return RegistrationState.REGISTERED
         return self._state
 
     @property
     def session(self) -> Session | None:
-        """The session that keeps the record now, None between two and while the health check fails."""
+        """The session that holds the record. None between sessions and while the instance is unhealthy."""
         return self._session
 
     @property
     def healthy(self) -> bool:
-        """Whether the health check lets the instance be registered; true when there is none."""
+        """Whether the instance is healthy. Always True without a health check."""
         return self._check is None or self._check.healthy
 
     async def update(
@@ -165,15 +167,15 @@ class Registration(Openable):
         status: Status | str | None = None,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Change parts of the record, and wait until it is stored.
+        """Update fields of the record and wait until it is stored. Omitted fields are unchanged.
 
         Args:
-            address: A new address; likewise the others.
-            timeout: Seconds to wait; for ever when None. The change stays wished for when they pass.
+            address: The new address. The other fields are as in ``Registry.register``.
+            timeout: Seconds to wait. None waits forever. After a timeout the update is still retried in the background.
 
         Raises:
-            TimeoutError: the servers could not be told in time.
-            ForkedError: the registration was opened before a fork.
+            TimeoutError: The record was not stored in time.
+            ForkedError: The registration was opened before a fork.
         """
         self._check_process()
         instance = self._instance
@@ -188,19 +190,19 @@ class Registration(Openable):
         )
         self._format.encode(changed, self._ttl)
         self._instance = changed
-        self._touch()
+        self._mark_dirty()
         await self.registered(timeout=timeout)
 
     async def registered(self, *, timeout: float | timedelta | None = None) -> None:
         """Wait until the current record is stored under a live session.
 
         Raises:
-            TimeoutError: it was not in time.
-            ForkedError: the registration was opened before a fork.
+            TimeoutError: The record was not stored in time.
+            ForkedError: The registration was opened before a fork.
         """
         self._check_process()
         async with TimeLimit(timeout, lambda time: f"{self!r} was not stored in {time}"):
-            while not self._is_true():
+            while not self._is_synced():
                 if self._task is None or self._task.done():
                     raise RuntimeError("the registration is not open: enter it as a context manager, or call open()")
                 await self._condition.wait()
@@ -209,7 +211,7 @@ class Registration(Openable):
         if self._origin is not None:
             self._origin.check(f"the registration of {self._instance}")
 
-    def _is_true(self) -> bool:
+    def _is_synced(self) -> bool:
         session = self._session
         return (
             self.healthy
@@ -219,14 +221,14 @@ class Registration(Openable):
             and self._stored is self._instance
         )
 
-    # keeping it true
+    # reconciliation
 
-    async def _keep(self) -> None:
+    async def _reconcile(self) -> None:
         retry = Retry(logger, f"registration of {self._instance}", level=logging.WARNING)
         while self._state is RegistrationState.PENDING:
-            if self._is_true() or (not self.healthy and self._session is None):
+            if self._is_synced() or (not self.healthy and self._session is None):
                 retry.reset()
-                await self._wishes.wait()
+                await self._wakeup.wait()
                 continue
             try:
                 if self.healthy:
@@ -234,23 +236,25 @@ class Registration(Openable):
                 else:
                     await self._withdraw()
             except LeaseNotFoundError as error:
-                logger.info("registration of %s: %s; taking a new lease", self._instance, error)
+                logger.info("registration of %s: %s; requesting a new lease", self._instance, error)
                 await retry.backoff()
             except (ClientError, OSError) as error:
                 await retry.backoff(error)
-            except Exception:  # a closed client, or a defect: those who wait must not wait for ever
+            except Exception:  # a closed client or a bug: waiters must not block forever
                 if self._client._core.channel.closed:
-                    logger.warning("registration of %s ended with its client: close it before", self._instance)
+                    logger.warning(
+                        "registration of %s stopped because its client was closed: close it first", self._instance
+                    )
                 else:
-                    logger.exception("registration of %s is not kept any more", self._instance)
+                    logger.exception("registration of %s stopped after an unexpected error", self._instance)
                 asyncio.get_running_loop().call_soon(self._condition.notify_all)
                 return
 
     async def _store(self) -> None:
-        """Make a session if there is none, put the current record, follow the key."""
+        """Open a session if needed, put the current record and watch its key."""
         session = self._session
         if session is None or session.state is SessionState.LOST:
-            self._unfollow()
+            self._unwatch()
             if session is not None:
                 self._session = None
                 logger.info("registration of %s: %s", self._instance, session.lost_error())
@@ -261,8 +265,8 @@ class Registration(Openable):
             self._session = session
         instance = self._instance
         self._dirty = False
-        # Repeating this put after an unknown outcome is right: it writes what is meant to be there now, and the watch
-        # below sees any late arrival of an earlier one.
+        # This put is safe to retry after an unknown outcome: it writes the desired state, and the watch below detects
+        # an earlier attempt that arrives late.
         try:
             revision = await self._write(self.instance, session)
         except BaseException as error:
@@ -279,7 +283,7 @@ class Registration(Openable):
         self._condition.notify_all()
 
     async def _write(self, instance: Instance, session: Session) -> int:
-        """Put the record, or delete it where the format has none for this status; return the revision."""
+        """Put the record, or delete it if the format stores none for this status. Return the revision."""
         value = self._format.encode(instance, self._ttl)
         if value is None:
             then: list[Operation] = [Delete(self._key)]
@@ -293,26 +297,26 @@ class Registration(Openable):
         return (await self._client.txn(when=when, then=then)).revision
 
     async def _withdraw(self) -> None:
-        """End the session, and the record with it, until the health check passes again."""
-        self._unfollow()
+        """Close the session, which deletes the record, until the health check passes again."""
+        self._unwatch()
         session, self._session = self._session, None
         if session is not None:
             await session.close()
 
-    def _touch(self) -> None:
+    def _mark_dirty(self) -> None:
         self._dirty = True
-        self._wishes.notify_all()
+        self._wakeup.notify_all()
 
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST and self._state is RegistrationState.PENDING:
-            self._touch()
+            self._mark_dirty()
 
-    def _unfollow(self) -> None:
+    def _unwatch(self) -> None:
         subscription, self._subscription = self._subscription, None
         if subscription is not None:
             subscription.close()
 
-    # what the watch tells
+    # watch events
 
     def _key_changed(self, last: kv_pb2.Event) -> None:
         session = self._session
@@ -322,28 +326,28 @@ class Registration(Openable):
         if last.type == kv_pb2.Event.DELETE:
             if self._format.encode(stored, self._ttl) is None:
                 return
-            logger.info("registration of %s: somebody deleted it; putting it again", self._instance)
-            self._touch()
+            logger.info("registration of %s: the record was deleted externally; restoring it", self._instance)
+            self._mark_dirty()
         elif last.kv.lease not in (0, session.lease_id):
-            # Two that overwrite each other in turn would help nobody. When the other one goes, its deletion is seen.
-            # The workers of one port mean to share a record, and write the same.
+            # Do not fight over the key. If the other process exits, the watch reports the deletion. Workers that share
+            # a port share a record on purpose and write the same value.
             is_shared = last.kv.value == self._format.encode(self._instance, self._ttl)
             logger.log(
                 logging.INFO if is_shared else logging.WARNING,
-                "registration of %s: another process registered the same id; leaving it the record",
+                "registration of %s: another process registered the same id; keeping its record",
                 self._instance,
             )
         elif last.kv.lease == 0 or last.kv.value != self._format.encode(self.instance, self._ttl):
-            wish = self._wish_in(last.kv.value)
+            wish = self._requested_status_in(last.kv.value)
             if wish is None:
-                logger.info("registration of %s: somebody changed it; putting it again", self._instance)
+                logger.info("registration of %s: the record was modified externally; restoring it", self._instance)
             else:
-                logger.info("registration of %s: somebody asked for the status %s", self._instance, wish)
-                self._wish = None if wish is Status.UP else wish
-            self._touch()
+                logger.info("registration of %s: an operator requested the status %s", self._instance, wish)
+                self._requested_status = None if wish is Status.UP else wish
+            self._mark_dirty()
 
-    def _wish_in(self, value: bytes) -> Status | None:
-        """Return what somebody asks for who changed the record, None if it is nothing that can be understood."""
+    def _requested_status_in(self, value: bytes) -> Status | None:
+        """Return the status requested in an externally modified record, or None if there is no valid request."""
         if not isinstance(self._format, Native):
             return None
         try:
@@ -353,25 +357,25 @@ class Registration(Openable):
 
     def _watch_ended(self) -> None:
         if self._state is RegistrationState.PENDING:
-            self._touch()  # compacted: put again, and watch from there
+            self._mark_dirty()  # compacted: put again, and watch from there
 
-    # life
+    # lifecycle
 
     async def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Register, and wait until the record is stored.
+        """Register the instance and wait until the record is stored.
 
-        With a health check that does not pass yet, or with ``wait=False``, return before: :meth:`registered` waits.
+        Returns early with ``wait=False`` or if the health check does not pass yet. Use :meth:`registered` to wait.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: it was not in time; nothing is left behind.
-            ClientError: the servers refused, or none could be reached.
+            TimeoutError: The record was not stored in time. Nothing is left registered.
+            ClientError: The cluster rejected the request or is unreachable.
         """
         self._check_process()
         if self._state is not RegistrationState.NOT_OPEN:
-            raise RuntimeError("a registration is opened once: make a new one")
+            raise RuntimeError("a registration can only be opened once: create a new one")
         self._state = RegistrationState.PENDING
         self._origin = Origin()
         async with TimeLimit(timeout, lambda time: f"{self!r} was not stored in {time}"):
@@ -382,55 +386,55 @@ class Registration(Openable):
         try:
             if self._wait:
                 if self._check is not None:
-                    await self._check.ask_first()
+                    await self._check.check_first()
                 if self.healthy:
                     await self._store()
         except BaseException:
             await self._end()
             raise
         loop = asyncio.get_running_loop()
-        self._task = loop.create_task(self._keep(), name=f"recipes-register {self._instance}")
+        self._task = loop.create_task(self._reconcile(), name=f"recipes-register {self._instance}")
         if self._check is not None:
             self._checking = loop.create_task(self._check.run())
 
     def __await__(self) -> Generator[object, None, Self]:
-        """``await registry.register(...)`` opens it."""
+        """Support ``await registry.register(...)`` as a shorthand for :meth:`open`."""
         return self.open().__await__()
 
     async def close(self) -> None:
-        """Take the record out, after marking it as draining for the time given as ``drain``.
+        """Deregister the instance, after marking it as draining for ``drain`` seconds.
 
-        A cancellation ends the draining, and then the record goes. While no server can be reached this takes no longer
-        than the client's timeout, and the record ends with its lease. In a forked child this does nothing: the record
-        is the parent's.
+        Cancellation cuts the draining short but still deletes the record. If the cluster is unreachable, this returns
+        within the client's timeout and the record expires with its lease. In a forked child it does nothing, because
+        the record belongs to the parent.
         """
         if self._state is RegistrationState.CLOSED or (self._origin is not None and self._origin.is_parent):
             return
-        if self._leaving:
+        if self._closing:
             return
-        self._leaving = True
+        self._closing = True
         try:
-            if self._drain and self._is_true():
-                await self._announce_end()
+            if self._drain and self._is_synced():
+                await self._drain_traffic()
         finally:
             await closing(self._client, self._end())
 
-    async def _announce_end(self) -> None:
-        """Be marked as draining, for so long that no client chooses the instance any more."""
+    async def _drain_traffic(self) -> None:
+        """Mark the instance as draining and give clients time to stop selecting it."""
         self._instance = replace(self._instance, status=Status.DRAINING)
-        self._touch()
+        self._mark_dirty()
         try:
             async with asyncio.timeout(self._drain):
                 await self.registered()
                 await asyncio.sleep(self._drain)
         except TimeoutError:
             pass
-        except RuntimeError as error:  # the client was closed before
+        except RuntimeError as error:  # the client is already closed
             logger.info("registration of %s: %s", self._instance, error)
 
     async def _end(self) -> None:
         self._state = RegistrationState.CLOSED
-        self._unfollow()
+        self._unwatch()
         if self._check is not None:
             self._check.stop()
         tasks = {task for task in (self._task, self._checking) if task is not None}
@@ -440,7 +444,7 @@ class Registration(Openable):
             await asyncio.wait(tasks)
         session, self._session = self._session, None
         if session is not None:
-            # Ending the lease deletes the key if it is still ours: another process may have taken over the id.
+            # Revoking the lease deletes the key only if it is still ours. Another process may have taken over the ID.
             await session.close()
 
     def __del__(self) -> None:
@@ -459,7 +463,7 @@ class Registration(Openable):
 
 
 class _Sink(WatchSink):
-    """The watch of a registration's key."""
+    """Forwards watch events to a registration."""
 
     __slots__ = ("_registration",)
 

@@ -12,7 +12,7 @@ PROXIED = frozenset(
         "recipes.client.watcher.Watcher",
         "recipes.config.hot_config.HotConfig",
         "recipes.config.reader.ConfigReader",
-        "recipes.config.reloader.Follower",
+        "recipes.config.reloader.Reloader",
         "recipes.config.store.ConfigStore",
         "recipes.discovery.discovery.Discovery",
         "recipes.discovery.registration.Registration",

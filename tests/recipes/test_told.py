@@ -135,11 +135,11 @@ async def test_a_txn_names_what_does_not_belong_into_it(node: EmbeddedNode) -> N
 
 async def test_a_registration_takes_texts(node: EmbeddedNode) -> None:
     async with node.client() as kv:
-        with pytest.raises(ValueError, match="status='ready': give one of up, draining, down"):
+        with pytest.raises(ValueError, match="status='ready': must be one of up, draining, down"):
             Registry(kv).register("web", "a:1", status="ready")
-        with pytest.raises(TypeError, match="address=8080: give text"):
+        with pytest.raises(TypeError, match="address=8080: must be a string"):
             Registry(kv).register("web", 8080)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="metadata has 'zone': 1: give text for both"):
+        with pytest.raises(TypeError, match="metadata has 'zone': 1: keys and values must be strings"):
             Registry(kv).register("web", "a:1", metadata={"zone": 1})  # type: ignore[dict-item]
 
 
@@ -161,6 +161,9 @@ async def test_a_registration_that_outlives_its_client_is_one_line_in_the_log(
         while not told():  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     (record,) = told()
-    assert record.getMessage() == f"registration of {registration.instance} ended with its client: close it before"
+    assert (
+        record.getMessage()
+        == f"registration of {registration.instance} stopped because its client was closed: close it first"
+    )
     assert record.exc_info is None
     await registration.close()

@@ -8,7 +8,7 @@ from recipes.config import hot_config as source
 from recipes.config.binding import Model
 from recipes.config.hot_config import RESYNC_SECONDS
 from recipes.sync.bridge import answering, call, inner_client, registering, run, telling, working
-from recipes.sync.config.reloader import Follower
+from recipes.sync.config.reloader import Reloader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from recipes.sync.client.client import Client
 
 
-class HotConfig(Follower[Model], Generic[Model]):
+class HotConfig(Reloader[Model], Generic[Model]):
     """A configuration kept current.
 
     Args:

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from recipes.sync.config.store import ConfigStore
 
 
-class Follower(Openable, Generic[Model]):
+class Reloader(Openable, Generic[Model]):
     """The working half of :class:`~recipes.config.hot_config.HotConfig`; the arguments are those."""
 
-    _inner: source.Follower[Model]
+    _inner: source.Reloader[Model]
 
     @property
     def store(self) -> ConfigStore:

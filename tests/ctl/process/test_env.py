@@ -86,7 +86,7 @@ async def test_bad_or_deleted_settings_leave_the_last_good_ones(endpoint: str, k
     async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
         assert await line_of(env) == "1"
         await kv.put("app", "{")
-        await complaint(env, "the last good one stays")
+        await complaint(env, "keeping the last good one")
         await kv.delete("app")
         await complaint(env, "was deleted")
         await kv.put("app", '{"size": "fatal"}')

@@ -62,7 +62,7 @@ async def test_an_invalid_update_is_refused_and_the_last_good_one_stays(
             assert config.current is good
             assert error.mod_revision == put.revision
         assert errors[0].reason == "pool_size: Input should be greater than or equal to 1"
-        assert "config/app is no valid Settings: pool_size" in caplog.text
+        assert "config/app is not a valid Settings: pool_size" in caplog.text
         assert "many" not in caplog.text  # values may be secrets
         await kv.put("config/app", '{"pool_size": 3}')
         await config.wait_for(lambda settings: settings.pool_size == 3, timeout=SECONDS)
@@ -120,7 +120,7 @@ async def test_deletion_keeps_the_last_good_one_or_goes_back_to_the_default(kv: 
 
 
 async def test_starting_without_a_valid_one(kv: Client) -> None:
-    with pytest.raises(ConfigInvalidError, match="no configuration at config/app: store one, or give default="):
+    with pytest.raises(ConfigInvalidError, match="no configuration at config/app: store one, or pass default="):
         await HotConfig(kv, "config/app", model=Settings).open()
     await kv.put("config/app", '{"pool_size": -1}')
     with pytest.raises(ConfigInvalidError, match="pool_size") as caught:

@@ -74,9 +74,9 @@ async def test_a_document_that_says_nothing_sets_no_fields(
 
 
 async def test_empty_json_is_refused_for_what_it_is(kv: Client, kvctl: Kvctl) -> None:
-    assert "the document is empty: JSON without fields is {}" in await kvctl("config", "publish", "c", code=1)
+    assert "the document is empty: use {} for JSON without fields" in await kvctl("config", "publish", "c", code=1)
     await kv.put("c", "")
-    with pytest.raises(ConfigInvalidError, match=r"the document is empty: JSON without fields is {}"):
+    with pytest.raises(ConfigInvalidError, match=r"the document is empty: use {} for JSON without fields"):
         await HotConfig(kv, "c", model=Settings).open()
 
 

@@ -34,7 +34,7 @@ def test_a_field_that_would_be_reset_is_named(format: Any, option: dict[str, Any
 
 
 def test_none_that_toml_would_turn_into_the_default_is_refused() -> None:
-    with pytest.raises(ConfigInvalidError, match="cannot say None"):
+    with pytest.raises(ConfigInvalidError, match="cannot represent None"):
         Binding("app", Settings, "toml").write(Settings(size=None))
 
 
@@ -189,7 +189,7 @@ async def test_a_deletion_is_told_or_refused(kv: Client, tree: bool, caplog: pyt
         await in_force(keeping, 8)
         await kv.delete("app/size" if tree else "app")
         await in_force(plain, 4)
-        assert caplog.text.count("was deleted: the default is in force") == 1
+        assert caplog.text.count("was deleted: using the default") == 1
         assert (await keeping.wait_refused(timeout=SECONDS)).reason == "it was deleted"
         async with config_of(kv, tree=tree, on_deleted="keep") as restarted:
             assert restarted.current.size == keeping.current.size == 8

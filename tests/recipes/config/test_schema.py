@@ -96,7 +96,7 @@ def test_a_problem_has_its_place() -> None:
     assert problems(document, SCHEMA) == [
         "others.a.size: should be above 0",
         "db.size: should be above 0",
-        "tags.1: should be a text",
+        "tags.1: should be a string",
     ]
 
 

@@ -113,7 +113,7 @@ async def test_a_mistyped_field_is_reported(kv: Client, caplog: pytest.LogCaptur
     await kv.put("c", '{"fee_percnt": 3, "pool_size": 2}')
     async with HotConfig(kv, "c", model=Settings) as config:
         assert config.unknown_fields == {"fee_percnt": "fee_percent"}
-        assert "'fee_percnt' is no field and has no effect: did you mean 'fee_percent'?" in caplog.text
+        assert "ignoring the unknown field 'fee_percnt': did you mean 'fee_percent'?" in caplog.text
         await kv.put("c", '{"fee_percent": 3, "pool_size": 2}')
         await config.wait_for(lambda settings: settings.fee_percent == 3, timeout=SECONDS)
         assert config.unknown_fields == {}

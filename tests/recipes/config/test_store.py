@@ -15,7 +15,7 @@ from recipes.config import reader
 from recipes.config import store as store_module
 from recipes.config.document import read_document, write_document
 from recipes.config.records import Action
-from recipes.config.schema import as_meant
+from recipes.config.schema import coerce_scalars
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect
 
@@ -142,11 +142,11 @@ async def test_what_others_wrote_among_its_keys_is_told_and_hurts_nothing_else(
     for nonsense in ("{", "[]", "{}", '{"action": "dance"}'):
         await kv.put("c@history/x", nonsense)
         assert [entry.version for entry in await store.history()] == [version]
-    assert "c@history/x is left out of the history" in caplog.text
+    assert "skipping the invalid history entry c@history/x" in caplog.text
     await store.publish('{"size": 2}')
     for nonsense in ("{", "[]", "{}", '{"labels": {}}'):
         await kv.put("c@staged", nonsense)
-        with pytest.raises(ConfigInvalidError, match="c@staged is no staged release"):
+        with pytest.raises(ConfigInvalidError, match="c@staged is not a canary rollout"):
             await store.staged()
 
 
@@ -202,7 +202,7 @@ async def test_a_staged_release_reaches_some_then_all(kv: Client, connect: Conne
         staged = await other.stage(pool(2), labels={"zone": "a"}, why="try it")
         await canary.wait_for(lambda now: now.pool_size == 2, timeout=SECONDS)
         assert (canary.is_staged, canary.version, other.is_staged) == (True, staged, False)
-        with pytest.raises(ConfigConflictError, match="uses the staged release"):
+        with pytest.raises(ConfigConflictError, match="uses the canary rollout"):
             await canary.publish(pool(3))
         release = await canary.store.staged()
         assert release is not None
@@ -231,9 +231,9 @@ async def test_an_aborted_release_leaves_nothing_behind(kv: Client, connect: Con
         assert (config.is_staged, config.version) == (False, version)
         assert await kv.get("c@staged") is None
         for change in (store.promote(), store.abort(), store.widen(percent=5)):
-            with pytest.raises(LookupError, match="no staged release"):
+            with pytest.raises(LookupError, match="no canary rollout"):
                 await change
-        with pytest.raises(ValueError, match="for some"):
+        with pytest.raises(ValueError, match="needs percent below 100"):
             await store.stage("{}")
 
 
@@ -255,7 +255,7 @@ async def test_an_invalid_release_is_refused_and_the_document_still_followed(kv:
     async with HotConfig(await connect(), "c", model=Settings, labels={"zone": "a"}) as config:
         await store.stage('{"pool_size": 0}', labels={"zone": "a"})
         error = await config.wait_refused(timeout=SECONDS)
-        assert "staged release of c is invalid: pool_size" in str(error)
+        assert "canary rollout of c is invalid: pool_size" in str(error)
         await store.publish('{"pool_size": 5}')
         await config.wait_for(lambda now: now.pool_size == 5, timeout=SECONDS)
         assert config.refused == 1
@@ -324,4 +324,4 @@ async def test_a_promotion_during_an_outage_is_caught_up_with(
 async def test_documents_survive_the_round_trip() -> None:
     plain = {"a": [1, 2.5, True, "x"], "b": {"c d": {"e": "\\"}, "f": [{"g": 1}]}, "h": 1e300}
     for format in ("json", "yaml", "toml"):
-        assert as_meant(read_document(write_document(plain, format), format), {}) == plain  # type: ignore[arg-type]
+        assert coerce_scalars(read_document(write_document(plain, format), format), {}) == plain  # type: ignore[arg-type]

@@ -176,14 +176,14 @@ async def test_config(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
         await config.wait_for(lambda now: now["size"] == 4, timeout=SECONDS)
         assert config.version == promoted["version"]
     stale = await kvctl("config", "publish", "c", "--expect", str(first), stdin="{}", code=1)
-    assert "somebody else changed it" in stale
+    assert "another client changed it" in stale
     assert "cannot be read" in await kvctl("config", "publish", "c", stdin="{", code=1)
     assert "No such file" in await kvctl("config", "publish", "c", str(tmp_path / "none"), code=1)
     assert "is no version" in await kvctl("config", "rollback", "c", "last", code=128)
     assert "has no version 1" in await kvctl("config", "rollback", "c", "1", code=1)
     assert "takes one key" in await kvctl("config", "history", code=128)
     assert "give name=value" in await kvctl("config", "stage", "c", "--label", "a", stdin="{}", code=128)
-    assert "for some" in await kvctl("config", "stage", "c", stdin="{}", code=128)
+    assert "needs percent below 100" in await kvctl("config", "stage", "c", stdin="{}", code=128)
 
 
 async def test_no_server(endpoint: str) -> None:

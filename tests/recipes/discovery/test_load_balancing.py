@@ -50,7 +50,7 @@ def test_rendezvous_shares_keys_by_weight_and_moves_only_those_of_who_is_gone() 
     after = {key: Rendezvous().pick([SMALL, THIRD], {}, key).id for key in keys}
     assert all(after[key] == before[key] for key in keys if before[key] != "2")
     assert set(after.values()) == {"1", "3"}
-    with pytest.raises(ValueError, match="chooses by key"):
+    with pytest.raises(ValueError, match="requires a key"):
         Rendezvous().pick(everybody, {})
 
 

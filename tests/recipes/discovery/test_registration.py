@@ -56,7 +56,7 @@ async def test_a_view_begins_empty_while_no_server_can_be_reached_and_fills_when
         with pytest.raises(ClientError):
             await Registry(client).discover("web").open()
         async with Registry(client).discover("web", wait=False) as view, Registry(kv).register("web", "a:1"):
-            with pytest.raises(NoInstanceError, match="no server has been reached yet"):
+            with pytest.raises(NoInstanceError, match="no server has been reached"):
                 view.pick()
             assert view.stale_seconds > 0
             proxy.restore()

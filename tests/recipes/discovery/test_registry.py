@@ -447,12 +447,12 @@ async def test_records_for_coredns(kv: Client) -> None:
 @pytest.mark.parametrize(
     ("format", "service", "address", "instance_id", "message"),
     [
-        ("grpc-naming", "/payments", "a:1", "1", "neither begins nor ends with a slash"),
-        ("skydns", "a..b", "a:1", "1", "give a domain name"),
+        ("grpc-naming", "/payments", "a:1", "1", "start or end with a slash"),
+        ("skydns", "a..b", "a:1", "1", "must be a domain name"),
         ("skydns", "a.b", "a:port", "1", "host:port"),
         ("skydns", "a.b", "a:1", "a.b", "letters and digits"),
         ("native", "s", "a:1", "", "instance_id is empty"),
-        ("consul", "s", "a:1", "1", 'give "native", "grpc-naming" or "skydns"'),
+        ("consul", "s", "a:1", "1", 'must be "native", "grpc-naming" or "skydns"'),
     ],
 )
 async def test_what_a_format_cannot_say_is_refused(
@@ -479,7 +479,7 @@ async def test_instances_that_fail_are_left_out_for_a_while(kv: Client, caplog: 
             except ConnectionResetError:
                 pass
         assert bad == 2
-        assert "calls to bad:1 fail" in caplog.text
+        assert "calls to bad:1 are failing" in caplog.text
         assert not view._outstanding
         with pytest.raises(ZeroDivisionError):  # the application's own mistake says nothing about the instance
             async with view.borrow() as instance:
