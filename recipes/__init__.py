@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
+    from recipes.config.history import Action, Audience, ConfigVersion, StagedRelease
     from recipes.config.hot_config import HotConfig
-    from recipes.config.records import Action, Audience, ConfigVersion, StagedRelease
     from recipes.config.reports import ConfigRefusal
     from recipes.config.schema import SchemaReport
     from recipes.config.store import ConfigStore
@@ -233,8 +233,8 @@ _MODULES = {
     "Acquirable": "recipes.locks.acquirable",
     "AcquireTimeoutError": "recipes.errors",
     "AcquireUnavailableError": "recipes.errors",
-    "Action": "recipes.config.records",
-    "Audience": "recipes.config.records",
+    "Action": "recipes.config.history",
+    "Audience": "recipes.config.history",
     "Barrier": "recipes.primitives.barrier",
     "Cache": "recipes.primitives.cache",
     "CacheChange": "recipes.primitives.cache",
@@ -248,7 +248,7 @@ _MODULES = {
     "ConfigInvalidError": "recipes.errors",
     "ConfigRefusal": "recipes.config.reports",
     "ConfigStore": "recipes.config.store",
-    "ConfigVersion": "recipes.config.records",
+    "ConfigVersion": "recipes.config.history",
     "Consumer": "recipes.jobs.queue.consumer",
     "CountDownLatch": "recipes.primitives.latch",
     "Counter": "recipes.primitives.counter",
@@ -331,7 +331,7 @@ _MODULES = {
     "SessionLostError": "recipes.errors",
     "SessionState": "recipes.client.lease_clock",
     "SizeConflictError": "recipes.errors",
-    "StagedRelease": "recipes.config.records",
+    "StagedRelease": "recipes.config.history",
     "Status": "recipes._base.instance",
     "StoreReplacedError": "recipes.errors",
     "Strategy": "recipes.discovery.load_balancing",

@@ -53,6 +53,7 @@ MOVED: dict[str, str] = {
     "recipes.client.unfinished": "recipes.client.background_cleanup",
     "recipes.config.follower": "recipes.config.reloader",
     "recipes.config.hot": "recipes.config.hot_config",
+    "recipes.config.records": "recipes.config.history",
     "recipes.console.addresses": "recipes.console.urls",
     "recipes.console.ages": "recipes.console.revision_ages",
     "recipes.console.applications": "recipes.console.recipe_alerts",

@@ -25,9 +25,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document
-from recipes.config.keys import refusals_prefix
-from recipes.config.reader import BOM, ConfigReader, Head
-from recipes.config.records import (
+from recipes.config.history import (
     Action,
     Audience,
     ConfigVersion,
@@ -35,6 +33,8 @@ from recipes.config.records import (
     encode_entry,
     encode_staged,
 )
+from recipes.config.keys import refusals_prefix
+from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from recipes.config.records import ConfigVersion
+from recipes.config.history import ConfigVersion
 from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
 from recipes.console.diff import compare

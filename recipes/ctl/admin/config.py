@@ -11,8 +11,8 @@ from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.document import DocumentFormat, format_of
+from recipes.config.history import ConfigVersion
 from recipes.config.keys import schema_key
-from recipes.config.records import ConfigVersion
 from recipes.config.reports import ConfigRefusal
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show

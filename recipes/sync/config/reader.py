@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from recipes.client.types import Json
-    from recipes.config.records import ConfigVersion
+    from recipes.config.history import ConfigVersion
     from recipes.config.reports import ConfigRefusal
     from recipes.config.schema import SchemaReport
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from recipes._base.serialization import Storable
     from recipes.config.document import DocumentFormat, Path
-    from recipes.config.records import StagedRelease
+    from recipes.config.history import StagedRelease
     from recipes.sync.client.client import Client
 
 

@@ -14,7 +14,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.config import reader
 from recipes.config import store as store_module
 from recipes.config.document import read_document, write_document
-from recipes.config.records import Action
+from recipes.config.history import Action
 from recipes.config.schema import coerce_scalars
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect
