@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
-    from recipes.config.history import Action, Audience, ConfigVersion, StagedRelease
+    from recipes.config.history import Action, ConfigVersion
     from recipes.config.hot_config import HotConfig
     from recipes.config.reports import ConfigRefusal
+    from recipes.config.rollout import Audience, StagedRelease
     from recipes.config.schema import SchemaReport
     from recipes.config.store import ConfigStore
     from recipes.discovery.discovery import Discovery, InstanceChange
@@ -234,7 +235,7 @@ _MODULES = {
     "AcquireTimeoutError": "recipes.errors",
     "AcquireUnavailableError": "recipes.errors",
     "Action": "recipes.config.history",
-    "Audience": "recipes.config.history",
+    "Audience": "recipes.config.rollout",
     "Barrier": "recipes.primitives.barrier",
     "Cache": "recipes.primitives.cache",
     "CacheChange": "recipes.primitives.cache",
@@ -331,7 +332,7 @@ _MODULES = {
     "SessionLostError": "recipes.errors",
     "SessionState": "recipes.client.lease_clock",
     "SizeConflictError": "recipes.errors",
-    "StagedRelease": "recipes.config.history",
+    "StagedRelease": "recipes.config.rollout",
     "Status": "recipes._base.instance",
     "StoreReplacedError": "recipes.errors",
     "Strategy": "recipes.discovery.load_balancing",

@@ -29,15 +29,10 @@ from recipes.config.document import (
     repeated_fields,
     write_document,
 )
-from recipes.config.history import (
-    Action,
-    ConfigVersion,
-    StagedRelease,
-    decode_entry,
-    decode_staged,
-)
+from recipes.config.history import Action, ConfigVersion, decode_entry
 from recipes.config.keys import HISTORY, STAGED, last_good_key, refusals_prefix, schema_key
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
+from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import SchemaReport, problems, unknown_fields
 from recipes.errors import CompactedError, ConfigInvalidError, WaitTimeoutError
 

@@ -45,9 +45,9 @@ from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
 from recipes.config.callbacks import Callbacks
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.fallback import newest_valid
-from recipes.config.history import decode_staged
 from recipes.config.keys import STAGED
 from recipes.config.reports import Reports
+from recipes.config.rollout import decode_staged
 from recipes.config.schema import problems
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError

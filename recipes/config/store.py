@@ -25,16 +25,10 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.config.binding import Binding, is_settings, raw_of
 from recipes.config.document import write_document
-from recipes.config.history import (
-    Action,
-    Audience,
-    ConfigVersion,
-    StagedRelease,
-    encode_entry,
-    encode_staged,
-)
+from recipes.config.history import Action, ConfigVersion, encode_entry
 from recipes.config.keys import refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
+from recipes.config.rollout import Audience, StagedRelease, encode_staged
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = logging.getLogger(__name__)

@@ -23,36 +23,36 @@ if TYPE_CHECKING:
 
 
 class HotConfig(Reloader[Model], Generic[Model]):
-    """A configuration kept current.
+    """A typed configuration that reloads when it changes. Updates are validated and applied atomically.
 
     Args:
         client: The client.
-        key: The document's key, or with ``tree`` what the fields' keys begin with.
-        model: A pydantic model or a dataclass; what ``current`` is an instance of.
-        format: How the document is written; by default what the key ends with (``.yaml``, ``.toml``), else JSON.
-        tree: A key per field instead of one document.
-        default: In force while there is no configuration, and at a start while no server can be reached or nothing
-            valid is stored. Without it such a start fails.
-        cache: A file that keeps the last good configuration, for a start while no server can be reached or while what
-            is stored is invalid.
-        labels: What this instance is, for staged releases that go by labels.
-        instance: Who this instance is, for staged releases that go by percentage; the host's name by default, so that
-            all processes of a host use the same.
-        debounce: Seconds without further change to wait for before applying, so that a burst is applied once.
-        debounce_max: Seconds after which a burst is applied though it goes on.
-        resync: Seconds between full readings, give or take a half, so that instances do not read at the same time.
-        store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` refuses what
-            this program would refuse. The schema of a model with more fields is kept.
-        on_deleted: What is in force when the configuration is deleted. ``"default"``: the default, with a warning in
-            the log. ``"keep"``: the last good one, with the reason in ``last_error``; a process that starts then takes
-            it from the history or the cache. Without a default, a running process always keeps it.
+        key: The document's key, or the key prefix with ``tree``.
+        model: A pydantic model or a dataclass. ``current`` is an instance of it.
+        format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
+        tree: Store one key per field instead of a single document.
+        default: Used while no configuration exists, and at startup if the cluster is unreachable or nothing valid is
+            stored. Without a default, such a startup fails.
+        cache: Path of a file that caches the last good configuration. Used at startup if the cluster is unreachable or
+            the stored configuration is invalid.
+        labels: This instance's labels, for label-based canary rollouts.
+        instance: This instance's name, for percentage-based canary rollouts. Defaults to the host name, so all
+            processes on a host use the same version.
+        debounce: Seconds without further changes to wait before applying, so that a burst is applied once.
+        debounce_max: Maximum seconds that debouncing can delay a change.
+        resync: Seconds between full reloads, with 50% jitter so that instances do not all read at once.
+        store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` rejects
+            documents that this application would reject. A stored schema with more fields is kept.
+        on_deleted: What to use if the configuration is deleted. ``"default"`` switches to the default and logs a
+            warning. ``"keep"`` keeps the last good version and sets ``last_error``; new processes load it from the
+            history or the cache. Without a default, a running process always keeps the last good version.
 
     Attributes:
-        store: The editors' side of this configuration: history, diff, rollback, promote and abort.
-        refused: How many configurations were refused since the start.
-        last_error: Why the last one was refused; None when the newest is in force.
-        unknown_fields: Fields of the configuration in force that the model does not have, so that they have no effect;
-            each with the name that was probably meant, or "".
+        store: The editing API for this configuration: history, diff, rollback, promote and abort.
+        refused: The number of configurations rejected since startup.
+        last_error: The reason for the last rejection, or None if the newest version is active.
+        unknown_fields: Fields of the active configuration that the model ignores, each mapped to the closest known
+            name, or "".
 
     ::
 
@@ -103,63 +103,63 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     @property
     def current(self) -> Model:
-        """The configuration in force: whole, valid, not to be modified.
+        """The active configuration. It is always complete and valid. Do not modify it.
 
         Raises:
-            RuntimeError: it was not opened.
+            RuntimeError: The configuration has not been opened.
         """
         return call(lambda: self._inner.current)
 
     @property
     def version(self) -> int:
-        """The revision at which the configuration in force was written; 0 for the default."""
+        """The revision at which the active configuration was written, or 0 for the default."""
         return call(lambda: self._inner.version)
 
     @property
     def is_staged(self) -> bool:
-        """Whether this instance uses a staged release."""
+        """Whether this instance is using a canary rollout."""
         return call(lambda: self._inner.is_staged)
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the configuration has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since contact with the cluster was lost, or 0 while connected."""
         return call(lambda: self._inner.stale_seconds)
 
     def schema(self) -> dict[str, Json]:
-        """Return the model's JSON schema, for editors and for checks elsewhere."""
+        """Return the model's JSON schema, for use in editors and external validation."""
         return call(self._inner.schema)
 
     def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | timedelta | None = None) -> Model:
-        """Wait until a configuration is in force for which ``condition`` holds; return that configuration.
+        """Wait until the active configuration satisfies ``condition``, and return it.
 
         Args:
-            condition: What to wait for.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate on the configuration.
+            timeout: Seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: it did not come in time.
+            TimeoutError: The condition was not met in time.
         """
         return run(self._inner.wait_for(answering(condition), timeout=timeout))
 
     def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
-        """Wait until at least ``count`` configurations have been refused; return the last error."""
+        """Wait until at least ``count`` configurations have been rejected, and return the last error."""
         return run(self._inner.wait_refused(count, timeout=timeout))
 
     def on_change(self, field: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]:
-        """Have a function called with ``(old, new)`` after each swap that changes a field.
+        """Return a decorator that registers a callback, called with ``(old, new)`` whenever a field changes.
 
-        It may be ``async``. Functions run one after the other on a thread of their own, in the order of the swaps.
+        The callback may be ``async``. Callbacks run sequentially in a dedicated thread, in the order of the changes.
 
         Args:
-            field: The field, dotted for nested ones (``"db.pool_size"``); None for the whole configuration.
+            field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.
 
         Raises:
-            ValueError: the model has no such field.
+            ValueError: The model has no such field.
         """
         return registering(call(self._inner.on_change, field), working)
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
-        """Have ``callback(error)`` called when a configuration is refused; usable as a decorator. It must not block."""
+        """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""
         call(self._inner.on_invalid, telling(callback))
         return callback
 
@@ -172,23 +172,23 @@ class HotConfig(Reloader[Model], Generic[Model]):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Validate and store a configuration, with an entry in its history; return its version.
+        """Validate and store a configuration, record it in the history, and return its version.
 
-        Stored fields that the model does not know are kept, since another version of the program may use them. Values
-        that this process took from its environment are not written.
+        Stored fields unknown to the model are preserved, because another version of the application may use them.
+        Values that this process read from its environment are not written.
 
         Args:
             value: The new configuration.
-            why: The reason, for the history.
-            who: Who does it; user and host by default.
-            expect_version: The version that it replaces; 0 for "there is none". By default the one in force here, or
-                the one that was refused here.
-            timeout: Seconds to try; the client's default when None.
+            why: The reason to record in the history.
+            who: The author. Defaults to the current user and host.
+            expect_version: The version to replace, or 0 if none should exist. Defaults to the version that this
+                instance is using or has just rejected.
+            timeout: Timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, or a field would be dropped or read back changed.
-            ConfigConflictError: somebody else stored another version meanwhile, or this instance uses a staged release.
-            OutcomeUnknownError: the time passed, and it may or may not have been stored.
+            ConfigInvalidError: The value is invalid, or a field would be dropped or would not round-trip.
+            ConfigConflictError: Another client stored a newer version, or this instance is using a canary rollout.
+            OutcomeUnknownError: The call timed out, and the configuration may or may not have been stored.
         """
         return run(self._inner.publish(value, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
@@ -202,18 +202,18 @@ class HotConfig(Reloader[Model], Generic[Model]):
         who: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Validate a configuration and give it to some instances only; return its version.
+        """Validate a configuration, start a canary rollout to some instances, and return its version.
 
-        ``store.widen()`` gives it to more, ``store.promote()`` to all, ``store.abort()`` to none.
+        Continue with ``store.widen()``, ``store.promote()`` or ``store.abort()``.
 
         Args:
             value: The configuration.
-            percent: To this share of the instances.
-            labels: To those that have all of these labels.
-            why: The reason; likewise the others as in :meth:`publish`.
+            percent: The percentage of instances to target.
+            labels: Target only instances that have all of these labels.
+            why: The reason. This and the remaining arguments are as in :meth:`publish`.
 
         Raises:
-            ConfigInvalidError: it does not fit the model, or a field would not be read back as it is given.
-            ConfigConflictError: somebody else staged another one meanwhile.
+            ConfigInvalidError: The value is invalid, or a field would not round-trip.
+            ConfigConflictError: Another client staged a version concurrently.
         """
         return run(self._inner.stage(value, percent=percent, labels=labels, why=why, who=who, timeout=timeout))

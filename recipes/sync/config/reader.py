@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class ConfigReader(BlockingProxy):
-    """The reading half of :class:`~recipes.config.store.ConfigStore`; its arguments are those."""
+    """The read operations of :class:`~recipes.config.store.ConfigStore`. Takes the same arguments."""
 
     _inner: source.ConfigReader
 
@@ -26,67 +26,67 @@ class ConfigReader(BlockingProxy):
         return self._inner.key
 
     def current(self, *, timeout: float | timedelta | None = None) -> ConfigVersion | None:
-        """Return the version in force, None when there is none."""
+        """Return the active version, or None if there is none."""
         return run(self._inner.current(timeout=timeout))
 
     def history(self, *, limit: int = 20, timeout: float | timedelta | None = None) -> list[ConfigVersion]:
-        """Return the newest entries, newest first.
+        """Return the most recent history entries, newest first.
 
         Args:
-            limit: At most so many.
-            timeout: Deadline in seconds.
+            limit: Maximum number of entries.
+            timeout: Timeout in seconds.
         """
         return run(self._inner.history(limit=limit, timeout=timeout))
 
     def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
-        """Return one version.
+        """Return the history entry of a version.
 
         Raises:
-            LookupError: the history does not have it (any more).
+            LookupError: The version is not, or no longer, in the history.
         """
         return run(self._inner.version(version, timeout=timeout))
 
     def diff(self, old: int, new: int | None = None, *, timeout: float | timedelta | None = None) -> str:
-        """Return how two versions differ, as a unified diff with secrets hidden; empty when they do not.
+        """Return a unified diff of two versions with secrets redacted, or "" if they are equal.
 
         Args:
             old: The older version.
-            new: The newer one; the one in force when None.
-            timeout: Deadline in seconds.
+            new: The newer version. Defaults to the active version.
+            timeout: Timeout in seconds.
 
         Raises:
-            LookupError: there is no such version.
+            LookupError: One of the versions does not exist.
         """
         return run(self._inner.diff(old, new, timeout=timeout))
 
     def show(self, entry: ConfigVersion) -> str:
-        """Return the document of a version with its secrets hidden."""
+        """Return the document of a version with its secrets redacted."""
         return call(self._inner.show, entry)
 
     def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
-        """Return the JSON schema that a program stored for its configuration, None when there is none."""
+        """Return the JSON schema stored by the application, or None if there is none."""
         return run(self._inner.schema(timeout=timeout))
 
     def check(self, document: str, *, timeout: float | timedelta | None = None) -> SchemaReport:
-        """Compare a document with the schema that a program stored, before it is published.
+        """Validate a document against the stored schema without publishing it.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format.
+            ConfigInvalidError: The document cannot be parsed.
         """
         return run(self._inner.check(document, timeout=timeout))
 
     def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
-        """Return which instances refused the version in force or the staged release, and why."""
+        """Return the instances that rejected the active version or the canary rollout, with their reasons."""
         return run(self._inner.refusals(timeout=timeout))
 
     def wait_refusals(self, version: int, *, seconds: float | timedelta = 1.0) -> list[ConfigRefusal]:
-        """Give the instances time to look at a new version; return which refused it.
+        """Wait for instances to validate a new version, and return their rejections.
 
-        An empty list says that none did so in that time: instances that are away, or that wait for more changes before
-        they apply any (``debounce``), may follow.
+        An empty list only means that no rejection arrived in time. Disconnected instances, and those that use
+        ``debounce``, may still reject the version later.
 
         Args:
-            version: The version.
-            seconds: How long to wait for the first refusal.
+            version: The version to wait for.
+            seconds: How long to wait for the first rejection.
         """
         return run(self._inner.wait_refusals(version, seconds=seconds))

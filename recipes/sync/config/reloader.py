@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Reloader(Openable, Generic[Model]):
-    """The working half of :class:`~recipes.config.hot_config.HotConfig`; the arguments are those."""
+    """The reload logic of :class:`~recipes.config.hot_config.HotConfig`, which documents the arguments."""
 
     _inner: source.Reloader[Model]
 
@@ -38,14 +38,14 @@ class Reloader(Openable, Generic[Model]):
         return self._inner.unknown_fields
 
     def open(self) -> Self:
-        """Read the configuration and begin to follow it.
+        """Load the configuration and start watching for changes.
 
         Raises:
-            ConfigInvalidError: there is none that is valid, neither stored nor cached, and no default.
-            ClientError: the servers could not be asked, and there is neither a cache nor a default.
+            ConfigInvalidError: No valid configuration is stored or cached, and there is no default.
+            ClientError: The initial read failed, and there is no cache or default.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Stop following; ``current`` keeps its value. Closing runs to its end despite cancellation."""
+        """Stop watching. ``current`` keeps its last value. Closing completes even if cancelled."""
         run(self._inner.close())

@@ -14,19 +14,19 @@ if TYPE_CHECKING:
 
     from recipes._base.serialization import Storable
     from recipes.config.document import DocumentFormat, Path
-    from recipes.config.history import StagedRelease
+    from recipes.config.rollout import StagedRelease
     from recipes.sync.client.client import Client
 
 
 class ConfigStore(ConfigReader):
-    """A configuration as its editors see it.
+    """Publishes, inspects and rolls back versions of a configuration, and manages canary rollouts.
 
     Args:
         client: The client.
-        key: The document's key, or with ``tree`` what the fields' keys begin with.
-        format: How the document is written; by default what the key ends with (``.yaml``, ``.toml``), else JSON.
-        tree: A key per field instead of one document; documents given and returned are then JSON.
-        secrets: Where documents have secrets, as ``ConfigVersion.secrets``; by default what the last change said.
+        key: The document's key, or the key prefix with ``tree``.
+        format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
+        tree: Store one key per field instead of a single document. Documents are then passed and returned as JSON.
+        secrets: The paths of secret fields, as in ``ConfigVersion.secrets``. Defaults to those of the last change.
 
     ::
 
@@ -47,20 +47,20 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store a new document; return its version.
+        """Store a new document and return its version.
 
         Args:
-            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
-            why: The reason, for the history.
-            who: Who does it; user and host by default.
-            expect_version: The version that the document is meant to replace, 0 for "there is none"; by default the
-                version in force at the time of the call.
-            timeout: Seconds to try; the client's default when None.
+            document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
+            why: The reason to record in the history.
+            who: The author. Defaults to the current user and host.
+            expect_version: The version to replace, or 0 if none should exist. Defaults to the version that is active at
+                the time of the call.
+            timeout: Timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format, or too large.
-            ConfigConflictError: another version is in force.
-            OutcomeUnknownError: the time passed, and it may or may not have been stored.
+            ConfigInvalidError: The document cannot be parsed or is too large.
+            ConfigConflictError: The active version is not the expected one.
+            OutcomeUnknownError: The call timed out, and the document may or may not have been stored.
         """
         return run(self._inner.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
@@ -73,20 +73,20 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store an old version's document as a new version; return that.
+        """Publish the document of an earlier version again, and return the new version.
 
         Args:
-            version: The old version.
-            why: The reason; likewise the others as in :meth:`publish`.
+            version: The version to roll back to.
+            why: The reason. This and the remaining arguments are as in :meth:`publish`.
 
         Raises:
-            LookupError: the history does not have it (any more).
-            ConfigConflictError: another version than the expected one is in force.
+            LookupError: The version is not, or no longer, in the history.
+            ConfigConflictError: The active version is not the expected one.
         """
         return run(self._inner.rollback(version, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
     def staged(self, *, timeout: float | timedelta | None = None) -> StagedRelease | None:
-        """Return the staged release, None when there is none."""
+        """Return the current canary rollout, or None if there is none."""
         return run(self._inner.staged(timeout=timeout))
 
     def stage(
@@ -99,17 +99,17 @@ class ConfigStore(ConfigReader):
         who: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Give a document to some instances only; return its version. It replaces an earlier staged release.
+        """Start a canary rollout of a document to some instances, replacing any current rollout. Return its version.
 
         Args:
-            document: The document; a dict, a dataclass or a pydantic model is written in the configuration's format.
-            percent: To this share of the instances.
-            labels: To those that have all of these labels.
-            why: The reason; likewise the others as in :meth:`publish`.
+            document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
+            percent: The percentage of instances to target.
+            labels: Target only instances that have all of these labels.
+            why: The reason. This and the remaining arguments are as in :meth:`publish`.
 
         Raises:
-            ConfigInvalidError: the document is not written in its format, or too large.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            ConfigInvalidError: The document cannot be parsed or is too large.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         return run(self._inner.stage(document, percent=percent, labels=labels, why=why, who=who, timeout=timeout))
 
@@ -121,29 +121,29 @@ class ConfigStore(ConfigReader):
         who: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Change whom the staged release is for; return its new version. The arguments are those of :meth:`stage`.
+        """Change the audience of the canary rollout and return its new version. Arguments are as in :meth:`stage`.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            LookupError: There is no rollout.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         return run(self._inner.widen(percent=percent, labels=labels, who=who, timeout=timeout))
 
     def promote(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> int:
-        """Put the staged document in force for all, and end the staged release; return the new version.
+        """Make the canary version active for all instances, end the rollout, and return the new version.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: another version came into force since it was staged. Abort it, and stage anew.
+            LookupError: There is no rollout.
+            ConfigConflictError: The active version changed after the rollout started. Abort it and stage again.
         """
         return run(self._inner.promote(why=why, who=who, timeout=timeout))
 
     def abort(self, *, why: str = "", who: str | None = None, timeout: float | timedelta | None = None) -> None:
-        """End the staged release; its instances go back to what all others use.
+        """Abort the canary rollout. Its instances revert to the active version.
 
         Raises:
-            LookupError: there is none.
-            ConfigConflictError: somebody else staged, promoted or aborted meanwhile.
+            LookupError: There is no rollout.
+            ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         run(self._inner.abort(why=why, who=who, timeout=timeout))
 
