@@ -1,14 +1,14 @@
-"""TLS of the node: what its ports show and demand, and connections under TLS that are used like plain ones.
+"""TLS for the node: certificates, peer verification, and encrypted connections that behave like plain sockets.
 
     credentials = Credentials(TlsSettings(cert_file="server.crt", key_file="server.key"))
     sock = credentials.accept(accepted)
-    await sock.shake_hands(patience_seconds=10)
+    await sock.handshake(timeout_seconds=10)
     await credentials.check(sock)           # from here on a non-blocking socket like any other
 
-Everything that is specific to TLS happens between accepting (or connecting) and the end of the handshake. What follows,
-be it HTTP, gRPC, messages between members or a snapshot transfer, gets a :class:`SecureSocket` and need not know.
+All TLS-specific work happens between accept (or connect) and the end of the handshake. HTTP, gRPC, peer messages and
+snapshot transfers then get a :class:`SecureSocket` and are unaware of TLS.
 
-The parts are imported from their modules: who needs the settings alone, as ``kvctl`` does, loads no event loop.
+This package re-exports nothing, so that ``kvctl`` can import the settings without loading asyncio.
 
-Not here: which port is encrypted (``config``), and which protocol a connection speaks (``web.listener``).
+Not here: which ports use TLS (``config``) and protocol detection (``web.listener``).
 """

@@ -1,14 +1,14 @@
-"""A directory with two private authorities and what they issued: one folder for each member and each client.
+"""A directory with two private CAs and the certificates they issued, in one folder per member and client.
 
-    members-ca.crt, members-ca.key    vouches for members, to each other and to clients
-    clients-ca.crt, clients-ca.key    vouches for clients
-    members/m1/                       all that the machine of member m1 needs, and nothing else
-    clients/deploy/                   all that the client deploy needs
-    issued.txt                        the serial number of each certificate that was ever issued, to revoke it
-    clients-ca.crl, members-ca.crl    what was revoked; in the members' folders too
+    members-ca.crt, members-ca.key    signs member certificates, for peers and clients to verify
+    clients-ca.crt, clients-ca.key    signs client certificates
+    members/m1/                       exactly the files that member m1 needs
+    clients/deploy/                   the files that the client deploy needs
+    issued.txt                        the serial number of every issued certificate, for revocation
+    clients-ca.crl, members-ca.crl    revocation lists, also copied to the members' folders
 
-There are two since the peer port lets in whoever the members' authority vouches for: with one, each client could join
-the members' talk. The authorities' keys stay here; this directory belongs on a machine that nobody else uses.
+There are two CAs because the peer port accepts any certificate from the members' CA: with a single CA, every client
+could act as a peer. The CA keys stay here, so keep this directory on a private machine.
 """
 
 from __future__ import annotations
@@ -31,26 +31,26 @@ from kvserver.security.settings import CLIENTS_REVOKED, MEMBER_FILES, MEMBERS_RE
 
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
-"""The longest that browsers accept of a server."""
+"""The longest validity that browsers accept for a server certificate."""
 
 APART_DAYS = 7
 MEMBER_DAYS = range(CERTIFICATE_DAYS, 366, -1)
-"""Members' certificates end a week apart, so that a forgotten renewal costs one member first. Each outlasts a year."""
+"""Expiries are staggered by a week, so a missed renewal hits one member first. Each lasts over a year."""
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
-"""In each member's certificate, so that programs on its machine reach it there."""
+"""Added to every member certificate so that local programs can connect over loopback."""
 
 ISSUED = "issued.txt"
 
 _CERTIFICATES = {"clients": "client.crt", "members": MEMBER_FILES["cert_file"]}
-"""The certificate in each holder's folder, by the folder above."""
+"""The certificate's file name, by kind of holder."""
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9._-]*[A-Za-z0-9])?")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")  # no common name is longer
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")  # the length limit of a common name
 
 
 class Listed(NamedTuple):
-    """A certificate in ``kvserver cert list``; ``not_after`` is in seconds since 1970, or 0 if it is unknown."""
+    """A row of ``kvserver cert list``; ``not_after`` is a Unix timestamp, or 0 if unknown."""
 
     holder: str
     not_after: int
@@ -72,7 +72,7 @@ def listing(certificates: Iterable[Listed], now: float) -> str:
 
 
 class CertDirectory:
-    """Issues certificates from a directory, and into it."""
+    """Issues, lists and revokes the certificates of one CA directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -81,51 +81,51 @@ class CertDirectory:
         self._issued = path / ISSUED
 
     def create(self, days: int = AUTHORITY_DAYS) -> None:
-        """Make the two authorities.
+        """Create the two CAs.
 
         Raises:
-            StartupError: there are some already.
+            StartupError: a CA already exists.
         """
         for certificate in (self.members_ca, self.clients_ca):
             if certificate.exists():
-                raise StartupError(f"{certificate} exists already; what it vouched for would not count any more")
+                raise StartupError(f"{certificate} exists already; replacing it would invalidate its certificates")
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for certificate in (self.members_ca, self.clients_ca):
             _, issued = Authority.create(f"kvserver {certificate.name.partition('-')[0]}", days)
             issued.write(certificate, certificate.with_suffix(".key"))
 
     def member(self, name: str, hosts: Sequence[str] = (), days: int = CERTIFICATE_DAYS) -> Path:
-        """Issue a member's certificate, for the same hosts as before unless some are named; return its folder.
+        """Issue a member certificate and return its folder. ``hosts`` defaults to those of the previous certificate.
 
         Raises:
-            StartupError: there is no authority here, or nothing is known of the hosts.
+            StartupError: the CA is missing, or no hosts are known.
         """
         folder = self._folder("members", name)
         certificate = folder / MEMBER_FILES["cert_file"]
         named = list(hosts) or _hosts_of(certificate)
         if not named:
-            raise StartupError(f"{name} has no certificate yet: name the hosts or addresses where others reach it")
+            raise StartupError(f"{name} has no certificate yet: specify its host names or IP addresses")
         hosts = member_hosts(named)
         issued = self._authority(self.members_ca).issue(name, hosts, is_server=True, days=days)
         return self._write(folder, issued, certificate, folder / MEMBER_FILES["key_file"])
 
     def days_apart(self, name: str) -> int:
-        """Return for how many days to issue a member's certificate, so that it does not end with another member's."""
+        """Return a validity in days that staggers this member's expiry from those of the other members."""
         paths = (self.path / "members").glob(f"*/{_CERTIFICATES['members']}")
         expiries = (first_expiry(path.read_bytes()) for path in paths if path.parent.name != name)
         taken = [round(expiry.days_left(time.time())) for expiry in expiries if expiry is not None]
         return max(MEMBER_DAYS, key=lambda days: min([APART_DAYS, *(abs(days - other) for other in taken)]))
 
     def client(self, name: str, days: int = CERTIFICATE_DAYS, *, names_user: bool = True) -> Path:
-        """Issue the certificate of a client; return its folder.
+        """Issue a client certificate and return its folder.
 
         Args:
             name: the client's name.
-            days: how long the certificate is valid.
-            names_user: whether the client is the user of that name without a password.
+            days: the validity period.
+            names_user: whether the certificate authenticates the client as the user ``name``.
 
         Raises:
-            StartupError: there is no authority here.
+            StartupError: the CA is missing.
         """
         folder = self._folder("clients", name)
         authority = self._authority(self.clients_ca)
@@ -133,28 +133,28 @@ class CertDirectory:
         return self._write(folder, issued, folder / _CERTIFICATES["clients"], folder / "client.key")
 
     def revoke(self, name: str) -> tuple[Path, Path]:
-        """Revoke all certificates that a client or a member ever got here; return its folder and the longer list.
+        """Revoke every certificate issued to a client or member; return its folder and the updated CRL.
 
-        The lists are put into the folders of all members.
+        The CRLs are copied to every member's folder.
 
         Args:
-            name: of a client or member; with ``clients/`` or ``members/`` before it if there are both.
+            name: the client or member; prefix it with ``clients/`` or ``members/`` if ambiguous.
 
         Raises:
-            StartupError: there is no such client or member, or there are both.
+            StartupError: the name is unknown or ambiguous.
         """
         kind, _, rest = name.rpartition("/")
         kinds = (kind,) if kind in _CERTIFICATES else tuple(_CERTIFICATES) if not kind else ()
         folders = [folder for one in kinds if (folder := self._folder(one, rest)).is_dir()]
         if not folders:
-            raise StartupError(f"{self.path} has issued nothing to {name}")
+            raise StartupError(f"{self.path} has issued no certificate to {name}")
         if len(folders) > 1:
-            raise StartupError(f"there is a client and a member of that name: say clients/{name} or members/{name}")
+            raise StartupError(f"both a client and a member have that name: use clients/{name} or members/{name}")
         (folder,) = folders
         is_client = folder.parent.name == "clients"
         certificate = self.clients_ca if is_client else self.members_ca
         serials = {_serial_of((folder / _CERTIFICATES[folder.parent.name]).read_bytes())}
-        if self._issued.exists():  # earlier ones: a certificate may be stolen and renewed since
+        if self._issued.exists():  # include earlier certificates: a stolen one may since have been renewed
             lines = [line.split() for line in self._issued.read_text().splitlines()]
             serials |= {int(line[1], 16) for line in lines if line[:1] == [f"{folder.parent.name}/{folder.name}"]}
         revoked = certificate.with_suffix(".crl")
@@ -197,7 +197,7 @@ class CertDirectory:
 
     def _check_exists(self, certificate: Path) -> None:
         if not certificate.exists():
-            raise StartupError(f"{certificate} does not exist; make it with: kvserver cert init {self.path}")
+            raise StartupError(f"{certificate} does not exist; create it with: kvserver cert init {self.path}")
 
     def _authority(self, certificate: Path) -> Authority:
         self._check_exists(certificate)
@@ -216,13 +216,13 @@ class CertDirectory:
 
 
 def check_name(name: str) -> None:
-    """Raise ``StartupError`` for a name that a certificate's holder cannot have."""
+    """Raise ``StartupError`` unless the name is valid for a certificate holder."""
     if not _NAME.fullmatch(name):
-        raise StartupError(f"{name!r} cannot be the name of a folder: at most 64 letters, digits and ._@- are allowed")
+        raise StartupError(f"{name!r} is not a valid folder name: at most 64 letters, digits and ._@- are allowed")
 
 
 def member_hosts(named: Sequence[str]) -> list[str]:
-    """Return the hosts of a member's certificate: these and the local ones. A URL is a ``StartupError``."""
+    """Return the given hosts plus the loopback names, for a member certificate. A URL raises ``StartupError``."""
     return list(dict.fromkeys((*map(_host, named), *LOCAL_HOSTS)))
 
 
@@ -231,13 +231,13 @@ def _serial_of(certificate: bytes) -> int:
 
 
 def _host(text: str) -> str:
-    """Return a host name or address as certificates have it.
+    """Normalize a host name or IP address for use in a certificate.
 
     >>> _host("bücher.example"), _host("::1")
     ('xn--bcher-kva.example', '::1')
 
     Raises:
-        StartupError: it is something else, such as a URL.
+        StartupError: the text is neither, for example a URL.
     """
     try:
         return str(ipaddress.ip_address(text))
@@ -253,7 +253,7 @@ def _host(text: str) -> str:
 
 
 def _hosts_of(certificate: Path) -> list[str]:
-    """Return the hosts that a certificate is for; none if there is no such file."""
+    """Return a certificate's subject alternative names, or an empty list if the file is missing."""
     if not certificate.exists():
         return []
     loaded = x509.load_pem_x509_certificate(certificate.read_bytes())

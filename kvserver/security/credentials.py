@@ -1,14 +1,14 @@
-"""The one factory of TLS contexts: what one side of a node shows to its peers, and what it demands of them.
+"""Builds the TLS contexts for a node's client or peer side, and verifies peer certificates.
 
-The files are looked at when a connection begins, and read again when one has changed: a new certificate, another
-authority and a longer revocation list count from the next connection on. Files that do not fit each other, since only
-half of them are replaced yet, leave the former ones in force, and the log says so. The revocation list is also polled,
-and open connections of a revoked certificate are closed. It is read on a thread, since it may be long.
+The files are checked on every new connection and reloaded if changed, so a new certificate, CA or revocation list
+applies from the next connection. If the files are inconsistent (a half-finished rotation), the previous ones stay
+active and an error is logged. The revocation list is also polled, and open connections with a revoked certificate are
+closed. It is loaded on a thread because it may be large.
 
-OpenSSL checks the chain, the dates and, where this node connects, the server's name. What etcd checks besides is
-checked here after the handshake: allowed names, revocation by serial number, and whether a member comes from its own
-address. OpenSSL checks nothing when a TLS 1.2 session is resumed, and Python cannot turn its session cache off, so the
-serial numbers and the expiry of each chain are kept from the full handshake and checked again.
+OpenSSL verifies the chain, the dates and, on outgoing connections, the server name. etcd's additional checks run here
+after the handshake: allowed names, revocation by serial number, and a peer's source address. OpenSSL verifies nothing
+when a TLS 1.2 session is resumed, and Python cannot disable its session cache, so each chain's serial numbers and
+expiry are cached from the full handshake and checked again.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ from kvserver.system.input_files import bounded_path
 log = logging.getLogger(__name__)
 
 _RENEWAL_RETRY = timedelta(minutes=1)
-"""Pause after a certificate could not be renewed: the disk is full, for example."""
+"""Delay before retrying a failed renewal, for example on a full disk."""
 
 _Stamp = tuple[tuple[int, int, int] | None, ...]
 
 
 class CertificateRefusedError(Exception):
-    """The peer's certificate is valid, but not allowed here; says why."""
+    """The peer's certificate is valid but not allowed; the message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFile:
-    """A file of certificates as it was read: the flag that names it, without dashes, its path and its content."""
+    """A loaded certificate file: its flag (without leading dashes), path and content."""
 
     flag: str
     path: str
@@ -59,7 +59,7 @@ class CertificateFile:
 
 
 class _Chain(NamedTuple):
-    """A peer's certificates: their serial numbers, and when the first of them expires."""
+    """A peer's certificate chain: the serial numbers and the earliest expiry."""
 
     serials: tuple[int, ...]
     not_after: float
@@ -67,7 +67,7 @@ class _Chain(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """What the files held when they were read."""
+    """The contexts and certificates from the last successful load."""
 
     server: ssl.SSLContext | None
     client: ssl.SSLContext | None
@@ -75,16 +75,16 @@ class _Loaded:
 
 
 class Credentials:
-    """The contexts of one side of a node.
+    """The TLS contexts for a node's client or peer side.
 
     Args:
-        settings: the files and limits.
-        protocols: the application protocols (ALPN) that the listening side knows, the preferred one first.
-        connects: whether this side also opens connections.
-        resolve: the name service.
+        settings: the files and restrictions.
+        protocols: the ALPN protocols that the listener supports, in order of preference.
+        connects: whether this side also makes outgoing connections.
+        resolve: the DNS resolver.
 
     Raises:
-        StartupError: a file cannot be used; names its flag.
+        StartupError: a file is unusable; the message names its flag.
     """
 
     def __init__(
@@ -109,36 +109,36 @@ class Credentials:
         self._reading_revoked = asyncio.Lock()
         self._connections: WeakKeyDictionary[TlsMachine, tuple[int, ...]] = WeakKeyDictionary()
         self._resumable: dict[object, _Chain] = {}
-        """By issuer and serial number of the peer's certificate, until it expires."""
+        """Chains by issuer and serial number of the peer's certificate, kept until they expire."""
 
     def accept(self, sock: socket) -> SecureSocket:
-        """Return a connection that was accepted as one under TLS; its handshake is still to be made."""
+        """Wrap an accepted socket in TLS. The caller performs the handshake."""
         context = self._current().server
-        assert context is not None, "whoever listens for TLS has a certificate"
+        assert context is not None, "a TLS listener has a certificate"
         return SecureSocket(sock, TlsMachine(context, server_side=True))
 
     def connect(self, sock: socket, host: str) -> SecureSocket:
-        """Return a connection that this node opened as one under TLS; its handshake is still to be made.
+        """Wrap an outgoing socket in TLS. The caller performs the handshake.
 
         Args:
-            sock: the connection.
-            host: the name or address that the server's certificate has to hold.
+            sock: the connected socket.
+            host: the name or address that the server's certificate must match.
         """
         context = self._current().client
-        if context is None:  # nothing is set
+        if context is None:  # no TLS files are configured
             context = self._client_context()
             self._loaded = replace(self._loaded, client=context)
         return SecureSocket(sock, TlsMachine(context, server_side=False, server_name=host))
 
     async def check(self, sock: SecureSocket, address: str = "") -> None:
-        """Check the peer's certificate after the handshake; note its common name on the connection if that is a user.
+        """Check the peer's certificate after the handshake; with ``client_cert_auth``, record its common name.
 
         Args:
             sock: the connection.
-            address: the IP address that the peer comes from, if its certificate has to be that machine's.
+            address: the peer's IP address, if the certificate must match it.
 
         Raises:
-            CertificateRefusedError: it is not allowed.
+            CertificateRefusedError: the certificate is not allowed.
         """
         settings = self.settings
         machine = sock.machine
@@ -148,26 +148,26 @@ class Credentials:
             serials = serials or _serials_of(machine)
             await self._refresh_revoked()
             if (serial := self._find_revoked(serials)) is not None:
-                raise CertificateRefusedError(f"shows a certificate that was revoked (serial {serial:x})")
+                raise CertificateRefusedError(f"presents a certificate that was revoked (serial {serial:x})")
             self._connections[machine] = serials
         name = hostnames.common_name_of(certificate)
         if settings.allowed_common_names and name not in settings.allowed_common_names:
             raise CertificateRefusedError(
-                f"shows a certificate of {name!r}, which is not among the allowed common names"
+                f"presents a certificate for {name!r}, which is not among the allowed common names"
             )
         hosts = settings.allowed_host_names
         if hosts and not any(hostnames.is_for_host(certificate, host) for host in hosts):
-            raise CertificateRefusedError("shows a certificate that is for none of the allowed host names")
+            raise CertificateRefusedError("presents a certificate that matches none of the allowed host names")
         if address and settings.checks_address and not await hostnames.is_from(certificate, address, self._resolve):
             raise CertificateRefusedError(
-                f"shows a certificate of {name!r} that is for another machine than the one it comes from; issue it for "
-                f"this address too, or turn the check off with --{settings.flags}skip-client-san-verification"
+                f"presents a certificate for {name!r} that does not match its source address; reissue it with "
+                f"this address, or disable the check with --{settings.flags}skip-client-san-verification"
             )
         if settings.client_cert_auth:
             machine.common_name = name
 
     def _resumable_serials(self, machine: TlsMachine) -> tuple[int, ...]:
-        """Return the serial numbers of the chain with which a TLS 1.2 session began; refuse it after its expiry."""
+        """Return the serial numbers of a TLS 1.2 session's original chain; reject the session if it has expired."""
         certificate, now = machine.certificate, time.time()
         key = certificate["issuer"], certificate["serialNumber"]
         if not machine.is_resumed:
@@ -192,7 +192,7 @@ class Credentials:
         return next((serial for serial in serials if lineage_of(serial) in self._revoked), None)
 
     async def _refresh_revoked(self) -> None:
-        """Read the revocation list if it has changed, and enforce it. New connections wait meanwhile."""
+        """Reload the revocation list if it has changed, and enforce it. New connections wait meanwhile."""
         path = self.settings.crl_file
         async with self._reading_revoked:
             stamp = _stamp(path)
@@ -200,30 +200,28 @@ class Credentials:
                 return
             try:
                 self._revoked = await asyncio.to_thread(self._load_revoked)
-                log.info("read the changed revocation list", extra={"file": path, "revoked": len(self._revoked)})
+                log.info("reloaded the revocation list", extra={"file": path, "revoked": len(self._revoked)})
             except StartupError as error:
-                log.error(
-                    "a changed revocation list cannot be used, the former stays in force", extra={"error": str(error)}
-                )
+                log.error("cannot reload the revocation list; keeping the previous one", extra={"error": str(error)})
             self._revoked_stamp = stamp
         for machine, serials in list(self._connections.items()):
             if (serial := self._find_revoked(serials)) is not None:
                 del self._connections[machine]
                 if abort := machine.abort and machine.abort():
-                    log.info("closing a connection of a certificate that was revoked (serial %x)", serial)
+                    log.info("closing a connection whose certificate was revoked (serial %x)", serial)
                     abort()
 
     # -- files ----------------------------------------------------------------------------------------------------
 
     def certificate_files(self) -> tuple[CertificateFile, ...]:
-        """Return the files of certificates and authorities that the next connection would be made with."""
+        """Return the certificate and CA files that the next connection would use."""
         return self._current().certificates
 
     def _stamp_of_files(self) -> _Stamp:
         return tuple(_stamp(name) for name in self.settings.files if name != self.settings.crl_file)
 
     def _renew(self) -> None:
-        """Make the certificate that the node makes for itself, if it is time."""
+        """Create or renew the node's self-signed certificate when due."""
         generated, now = self.settings.generated, datetime.now(UTC)
         if generated is None or (self._renewal is not None and now < self._renewal):
             return
@@ -239,16 +237,16 @@ class Credentials:
         )
 
     def _current(self) -> _Loaded:
-        """Return what the files hold, read again if one of them has changed."""
+        """Return the current contexts, reloading them if a file has changed."""
         try:
             self._renew()
             stamp = self._stamp_of_files()
             if stamp != self._stamp:
                 self._stamp = stamp
                 self._loaded = self._load()
-                log.info("read the changed TLS files", extra={"files": self.settings.files})
+                log.info("reloaded the TLS files", extra={"files": self.settings.files})
         except StartupError as error:
-            log.error("changed TLS files cannot be used, the former ones stay in force", extra={"error": str(error)})
+            log.error("cannot reload the TLS files; keeping the previous ones", extra={"error": str(error)})
         return self._loaded
 
     def _load(self) -> _Loaded:
@@ -273,7 +271,7 @@ class Credentials:
             server.verify_mode = ssl.CERT_REQUIRED
             self._load_authorities(server)
         server.set_alpn_protocols(list(self._protocols))
-        # Tickets to resume a session cost up to a third of a handshake, and clients of etcd do not use them.
+        # Session tickets cost up to a third of a handshake, and etcd clients do not use them.
         server.num_tickets = 0
         return server
 
@@ -283,7 +281,7 @@ class Credentials:
         client.hostname_checks_common_name = False
         if settings.generated is None:
             self._load_authorities(client)
-        else:  # the others make theirs as well: there is nobody who vouches for them
+        else:  # the peers are self-signed too, so there is no CA to verify against
             client.check_hostname = False
             client.verify_mode = ssl.CERT_NONE
         if settings.client_cert_file:
@@ -304,7 +302,7 @@ class Credentials:
         ciphers = [CIPHERS[name] for name in settings.cipher_suites if name in CIPHERS]
         if ciphers:
             context.set_ciphers(":".join(ciphers))
-        # Whatever stands in the file of authorities is one, as in Go: also an intermediate one without its root.
+        # As in Go, every certificate in the CA file is a trust anchor, even an intermediate without its root.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
@@ -317,7 +315,7 @@ class Credentials:
             with bounded_path(path) as checked:
                 context.load_verify_locations(checked)
         except ssl.SSLError as error:
-            raise self._error("trusted-ca-file", path, f"no certificates in PEM form ({error.reason})") from error
+            raise self._error("trusted-ca-file", path, f"no PEM certificates found ({error.reason})") from error
         except OSError as error:
             raise self._error("trusted-ca-file", path, (error.strerror or str(error)).lower()) from error
 
@@ -327,25 +325,25 @@ class Credentials:
         try:
             context.load_cert_chain(cert, key, password=_no_password)
         except _EncryptedKeyError as error:
-            reason = "the key is encrypted; give one that is not, readable by the node alone"
+            reason = "the key is encrypted; use an unencrypted key that only the node can read"
             raise self._error(key_flag, key, reason) from error
         except ssl.SSLError as error:
             raise self._error(
                 cert_flag,
                 cert,
-                f"it and --{self.settings.flags}{key_flag}={key} do not load as a certificate with its key "
+                f"does not form a valid key pair with --{self.settings.flags}{key_flag}={key} "
                 f"({error.reason or error})",
             ) from error
 
     def _load_revoked(self) -> frozenset[int]:
         path = self.settings.crl_file
         if not path or (self.settings.crl_may_be_missing and not os.path.exists(path)):
-            return self._revoked  # what was revoked stays so, also if the file is lost
+            return self._revoked  # revocations persist even if the file is lost
         flag = "crl-file" if self.settings.flags else "client-crl-file"
         try:
             return frozenset(map(lineage_of, revoked_serials(self._read(flag, path, INPUT_LARGE_FILE_BYTES_MAX))))
         except ValueError as error:
-            raise self._error(flag, path, f"no revocation list in PEM or DER form ({error})") from error
+            raise self._error(flag, path, f"not a PEM or DER revocation list ({error})") from error
 
     def _read(self, flag: str, path: str, bytes_max: int = INPUT_FILE_BYTES_MAX) -> bytes:
         try:
@@ -358,7 +356,7 @@ class Credentials:
 
 
 class _EncryptedKeyError(Exception):
-    """The key is encrypted, and nobody is there to be asked for its password."""
+    """The key is encrypted, and a server cannot prompt for the password."""
 
 
 def _serials_of(machine: TlsMachine) -> tuple[int, ...]:
@@ -370,7 +368,7 @@ def _no_password() -> str:
 
 
 def _stamp(path: str) -> tuple[int, int, int] | None:
-    """Return what changes when a file does; None when it is missing."""
+    """Return a file's inode, mtime and size for change detection, or None if it is missing."""
     try:
         status = os.stat(path)
     except OSError:

@@ -1,4 +1,4 @@
-"""When certificates end, and from when on that is worth a word: the same for the node, ``kvctl`` and the console."""
+"""Certificate expiry and its warning thresholds, shared by the node, ``kvctl`` and the console."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-
 
 
 class Expiry(NamedTuple):
-    """The end of one certificate.
+    """The expiry of one certificate.
 
     Attributes:
-        at: seconds since 1970.
-        subject: whose certificate it is.
+        at: a Unix timestamp.
+        subject: the certificate's subject.
     """
 
     at: float
     subject: str
 
     def days_left(self, now: float) -> float:
-        """Return the days from ``now`` to the end; negative after it."""
+        """Return the days from ``now`` until expiry; negative once expired."""
         return (self.at - now) / DAY_SECONDS
 
 
 def first_expiry(pem: bytes, *, of_authorities: bool = False) -> Expiry | None:
-    """Return the earliest end among the certificates of a file; None if none can be read.
+    """Return the earliest expiry among a file's certificates, or None if none can be parsed.
 
     Args:
-        pem: what the file holds.
-        of_authorities: it is no chain, but a list of who is trusted: a renewed one stands in for its former self.
+        pem: the file's content.
+        of_authorities: the file is a CA bundle, not a chain, so only the latest certificate per subject counts.
     """
     from cryptography import x509  # takes a tenth of a second to load
 
@@ -48,15 +48,15 @@ def first_expiry(pem: bytes, *, of_authorities: bool = False) -> Expiry | None:
         try:
             certificate = x509.load_pem_x509_certificate(block)
             found.append(Expiry(certificate.not_valid_after_utc.timestamp(), certificate.subject.rfc4514_string()))
-        except (ValueError, x509.InvalidVersion) as error:  # OpenSSL takes more than this library does
-            log.warning("the end of a certificate cannot be read, so nothing will warn of it: %s", error)
+        except (ValueError, x509.InvalidVersion) as error:  # OpenSSL is more lenient than this library
+            log.warning("cannot parse a certificate, so its expiry is not monitored: %s", error)
     if of_authorities:
         found = list({one.subject: one for one in sorted(found)}.values())
     return min(found, default=None)
 
 
 def in_words(days_left: float) -> str:
-    """Return the end of a sentence about a certificate.
+    """Describe the time until expiry, as the end of a sentence.
 
     >>> in_words(12.7), in_words(1.5), in_words(0.01), in_words(-3)
     ('expires in 12 days', 'expires in 36 hours', 'expires within two hours', 'has expired')

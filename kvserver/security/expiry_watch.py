@@ -1,6 +1,6 @@
-"""Tells of the end of a node's certificates: always in a metric, and in the log once a day when it is near.
+"""Reports certificate expiry: always as a metric, and as a daily log warning when expiry is near.
 
-What is in force counts, not what is on the disk: a renewed certificate without its key ends no warning.
+The loaded certificates count, not the files on disk: a renewed certificate without its key does not clear the warning.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS, Expiry, fir
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 60.0
-"""So soon a renewed certificate shows in the metric."""
+"""The interval between expiry checks."""
 
 
 class ExpiryWatch:
-    """Watches the certificates of one node.
+    """Monitors the expiry of one node's certificates.
 
     Args:
-        sides: those of its sides that speak TLS.
-        now: seconds since 1970.
+        sides: the credentials of each side (client, peer) that uses TLS.
+        now: returns the Unix time.
     """
 
     def __init__(self, sides: Sequence[Credentials], now: Callable[[], float] = time.time) -> None:
@@ -36,16 +36,16 @@ class ExpiryWatch:
         self._files: list[CertificateFile] = []
         self._expiries: dict[CertificateFile, Expiry] = {}
         self._told: dict[str, int] = {}
-        """By path, how many whole days were left at the last warning."""
+        """Whole days left at the last warning, by path."""
 
     async def run(self) -> None:
-        """Look again and again, until cancelled."""
+        """Poll until cancelled."""
         while self._sides:
             await asyncio.sleep(LOOK_SECONDS)
-            await self.look()
+            await self.poll()
 
-    async def look(self) -> None:
-        """Read what has changed, and warn of what ends soon."""
+    async def poll(self) -> None:
+        """Parse changed files and warn about certificates that expire soon."""
         files = self._current_files()
         if files != self._files:
             self._expiries = await asyncio.to_thread(_expiries_of, files)
@@ -72,7 +72,7 @@ class ExpiryWatch:
     def samples(self) -> Mapping[str, Value]:
         """Return the metric; a source for ``metrics.Metrics``."""
         files = self._current_files()
-        if files != self._files:  # whoever has just renewed one wants to see that
+        if files != self._files:  # reflect a renewal immediately
             self._expiries, self._files = _expiries_of(files), files
         now = self._now()
         return {DAYS_LEFT_METRIC: {(file.flag,): round(one.days_left(now), 4) for file, one in self._expiries.items()}}

@@ -1,8 +1,8 @@
-"""Whose turn it is to work on a handshake: so much computing in each pass of the loop, whatever number connects.
+"""Limits the CPU time spent on TLS handshakes per event loop iteration, however many clients connect.
 
-A step takes a twentieth of a millisecond or several of them, by the kind of the keys, so its time counts. Steps of
-handshakes that have begun go first: the first clients of a thousand are served at once, and not all of them at the end.
-Connections that are open are served between the passes.
+A step takes from 0.05 ms to several milliseconds depending on the key type, so the budget is time, not steps.
+Handshakes in progress have priority, so the first of a thousand clients finish early instead of all finishing last.
+Established connections are served between iterations.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ T = TypeVar("T")
 
 
 class Turns:
-    """The turns of one loop.
+    """Schedules the handshake steps of one event loop.
 
     Args:
-        loop: whose passes count.
-        clock: monotonic seconds.
+        loop: the event loop.
+        clock: returns monotonic seconds.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float] = time.monotonic) -> None:
         self._loop = loop
         self._clock = clock
         self._is_taken = False
-        """Whether a step was taken in this pass, or others wait."""
+        """Whether a step has run in this iteration, or steps are queued."""
         self._begun: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._new: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 
     async def take(self, step: Callable[[], T], *, has_begun: bool) -> T:
-        """Take a step of a handshake when it is its turn; return what it returns, or raise what it raises."""
+        """Run a handshake step when the budget allows; return its result or raise its exception."""
         if not self._is_taken:
             self._is_taken = True
             self._loop.call_soon(self._work)
@@ -46,7 +46,7 @@ class Turns:
         return await done
 
     def _work(self) -> None:
-        """Take the steps that wait, as many as there is time for in one pass."""
+        """Run queued steps until this iteration's time slice is used up."""
         if not self._begun and not self._new:
             self._is_taken = False
             return
@@ -55,12 +55,12 @@ class Turns:
         while waiting := self._begun or self._new:
             step, done = waiting.popleft()
             if done.done():
-                continue  # given up meanwhile
+                continue  # cancelled while queued
             try:
                 done.set_result(step())
             except Exception as error:
                 done.set_exception(error)
-                done.exception()  # marks it as seen: who waits may be cancelled before it wakes
+                done.exception()  # mark it as retrieved: the waiter may be cancelled before it wakes
             if self._clock() >= until:
                 break
 
@@ -69,7 +69,7 @@ _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, Turns] = WeakKeyDictionary(
 
 
 def turns_of(loop: asyncio.AbstractEventLoop) -> Turns:
-    """Return the turns of a loop."""
+    """Return the throttle of an event loop."""
     turns = _turns.get(loop)
     if turns is None:
         turns = _turns[loop] = Turns(loop)

@@ -1,6 +1,6 @@
-"""The names in a certificate, and whether they are those of a host. Rules as in Go, and so in etcd.
+"""Matches certificates against host names and addresses, by the rules of Go and etcd.
 
-A certificate comes as ``ssl.SSLSocket.getpeercert`` describes it.
+Certificates are in the format of ``ssl.SSLSocket.getpeercert``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ HOSTS_FILE = "/etc/hosts"
 Certificate = Mapping[str, Any]
 
 Resolve = Callable[[str], Awaitable[frozenset[str]]]
-"""Returns the names of an address, or the addresses of a name; empty when there are none."""
+"""A DNS resolver: returns the names of an address or the addresses of a name, possibly none."""
 
 
 def common_name_of(certificate: Certificate) -> str:
@@ -31,7 +31,7 @@ def common_name_of(certificate: Certificate) -> str:
 
 
 def is_for_host(certificate: Certificate, host: str) -> bool:
-    """Return whether a certificate holds the name or address of a host; the common name does not count.
+    """Return whether a certificate's alternative names match a host; the common name is ignored.
 
     >>> certificate = {"subjectAltName": (("DNS", "*.example.com"), ("IP Address", "10.0.0.1"))}
     >>> [is_for_host(certificate, host) for host in ("a.example.com", "a.b.example.com", "example.com", "10.0.0.1")]
@@ -50,14 +50,9 @@ def is_for_host(certificate: Certificate, host: str) -> bool:
 
 
 async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> bool:
-    """Return whether a peer's certificate is that of the machine that it comes from.
+    """Return whether a peer's certificate matches its source IP address, directly or through DNS.
 
-    A certificate without names and addresses belongs to no machine, so it may come from everywhere.
-
-    Args:
-        certificate: the peer's.
-        address: its IP address.
-        resolve: asks the name service.
+    A certificate without alternative names is not bound to a machine and matches any address.
     """
     names = _alternatives(certificate, "DNS")
     if not names and not _alternatives(certificate, "IP Address"):
@@ -87,20 +82,20 @@ def _address_of(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 
 async def resolve(host: str) -> frozenset[str]:
-    """Ask the system's name service; see :data:`Resolve`."""
+    """Query the system resolver; see :data:`Resolve`."""
     if _address_of(host) is not None:
         return await asyncio.to_thread(_names_of, host)
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # a name with an empty or overlong label is the latter
+    except (OSError, UnicodeError):  # UnicodeError: an empty or overlong label
         return frozenset()
     return frozenset(str(one[4][0]) for one in found)
 
 
 def _names_of(address: str) -> frozenset[str]:
-    """Return all names of an address. The C library tells those of one line of the hosts file only, Go those of all."""
+    """Return all names of an address. libc reads only one matching line of the hosts file; Go reads them all."""
     names: list[str] = []
-    with suppress(OSError):  # it has no name
+    with suppress(OSError):  # no reverse DNS entry
         name, aliases, _ = socket.gethostbyaddr(address)
         names += (name, *aliases)
     wanted = _address_of(address)

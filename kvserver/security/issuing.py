@@ -1,7 +1,7 @@
-"""Issues certificates: an authority, what it signs, and what a node signs for itself.
+"""Issues CA, leaf and self-signed certificates.
 
-They are made so that the strictest verifiers take them: Go, Python since 3.13 (RFC 5280 to the letter) and browsers,
-which look at the alternative names only and refuse server certificates that are valid for much longer than a year.
+The certificates satisfy the strictest verifiers: Go, Python 3.13+ (strict RFC 5280) and browsers, which check only the
+alternative names and reject server certificates that are valid for much longer than a year.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvserver.errors import StartupError
 from kvserver.system.bounded_input import read_file
 
 CLOCK_LEEWAY = timedelta(hours=15)
-"""How far certificates are backdated: a machine that takes its local time for UTC is up to 14 hours ahead."""
+"""How far certificates are backdated: a machine that mistakes local time for UTC is up to 14 hours ahead."""
 
 AUTHORITY_NOT_BEFORE = datetime.fromtimestamp(limits.WALL_CLOCK_SECONDS_MIN, UTC)
 """When every CA becomes valid. Unlike a leaf, it cannot be reissued after the clock that dated it is corrected."""
@@ -40,13 +40,13 @@ class Issued:
     key: bytes
 
     def write(self, certificate: Path, key: Path) -> None:
-        """Write both, the key for its owner alone; a file that is there is replaced at one go."""
+        """Write both files, replacing each atomically. Only the owner can read the key."""
         replace_file(key, self.key, 0o600)
         replace_file(certificate, self.certificate)
 
 
 class Authority:
-    """Somebody who vouches for others by signing their certificates."""
+    """A certificate authority (CA): signs certificates and revocation lists."""
 
     def __init__(self, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         self._certificate = certificate
@@ -54,7 +54,7 @@ class Authority:
 
     @classmethod
     def create(cls, name: str, days: int) -> tuple[Authority, Issued]:
-        """Make a new authority; return it with what has to be kept of it."""
+        """Create a CA; return it with its certificate and key for storage."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject(name)
         builder = _builder(subject, subject, key.public_key(), days, since=AUTHORITY_NOT_BEFORE)
@@ -65,10 +65,10 @@ class Authority:
 
     @classmethod
     def load(cls, certificate: Path, key: Path) -> Authority:
-        """Read an authority from its files.
+        """Load a CA from its files.
 
         Raises:
-            StartupError: they cannot be read; names the file.
+            StartupError: a file is unreadable; the message names it.
         """
         try:
             return cls.from_pem(read_file(certificate), read_file(key), (str(certificate), str(key)))
@@ -77,16 +77,16 @@ class Authority:
 
     @classmethod
     def from_pem(cls, certificate: bytes, key: bytes, names: tuple[str, str]) -> Authority:
-        """Return the authority of a certificate and its key; ``names`` are those of their files.
+        """Load a CA from a PEM certificate and key; ``names`` are the file names for error messages.
 
         Raises:
-            StartupError: they are something else.
+            StartupError: the data is invalid, or the key does not match.
         """
         try:
             loaded = x509.load_pem_x509_certificate(certificate)
             secret = serialization.load_pem_private_key(key, password=None)
         except (ValueError, TypeError) as error:
-            raise StartupError(f"{names[0]} and {names[1]} do not hold an authority: {error}") from error
+            raise StartupError(f"{names[0]} and {names[1]} are not a CA certificate and key: {error}") from error
         if not isinstance(secret, ec.EllipticCurvePrivateKey) or secret.public_key() != loaded.public_key():
             raise StartupError(f"{names[1]} is not the key of {names[0]}")
         return cls(loaded, secret)
@@ -108,26 +108,26 @@ class Authority:
         names_user: bool = True,
         serial: int = 0,
     ) -> bytes:
-        """Return a certificate in PEM form.
+        """Sign a public key and return the certificate as PEM.
 
         Args:
-            public_key: the holder's, of an elliptic curve, in PEM form; anything else is a ``ValueError``.
-            name: whose it is.
-            hosts: host names and IP addresses that it is for.
-            is_server: whether the holder also accepts connections; all may open them.
-            days: how long it is valid, but never longer than the authority itself.
-            names_user: whether the name is the common name, which makes a client the user of that name.
-            serial: its serial number; random by default.
+            public_key: the holder's elliptic curve key as PEM; any other key raises ``ValueError``.
+            name: the subject's name.
+            hosts: the host names and IP addresses to cover.
+            is_server: whether to allow server authentication; client authentication is always allowed.
+            days: the validity period, capped at the CA's expiry.
+            names_user: whether to use ``name`` as the common name, which authenticates the client as that user.
+            serial: the serial number; random by default.
 
         Raises:
-            StartupError: the authority has expired.
+            StartupError: the CA has expired.
         """
         key = serialization.load_pem_public_key(public_key)
         if not isinstance(key, ec.EllipticCurvePublicKey):
-            raise ValueError("the key to be signed is not of an elliptic curve")
+            raise ValueError("the key to sign is not an elliptic curve key")
         until = self._certificate.not_valid_after_utc
         if until <= datetime.now(UTC):
-            raise StartupError(f"the authority's certificate has expired on {until:%Y-%m-%d}, or this clock is wrong")
+            raise StartupError(f"the CA certificate expired on {until:%Y-%m-%d}, or the system clock is wrong")
         subject = _subject(name) if names_user else _subject(name, NameOID.ORGANIZATIONAL_UNIT_NAME)
         builder = _builder(subject, self._certificate.subject, key, days, until=until, serial=serial)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -140,11 +140,11 @@ class Authority:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def revoke(self, serials: Iterable[int], former: bytes = b"") -> bytes:
-        """Return the list, in PEM form, of certificates that this authority does not vouch for any more.
+        """Return a signed certificate revocation list (CRL) as PEM.
 
         Args:
-            serials: the certificates' serial numbers.
-            former: the list until now, which the new one contains.
+            serials: the serial numbers to revoke.
+            former: the previous CRL, whose entries are kept.
         """
         now = datetime.now(UTC).replace(microsecond=0)
         entries = list(x509.load_pem_x509_crl(former)) if former else []
@@ -169,13 +169,13 @@ def new_key() -> bytes:
 
 
 def public_key_of(key: bytes) -> bytes:
-    """Return the public half of a private key, both in PEM form."""
+    """Return the public key of a private key, both as PEM."""
     public = serialization.load_pem_private_key(key, password=None).public_key()
     return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
 def is_certificate_of(certificate: bytes, public_key: bytes, authority: bytes) -> bool:
-    """Return whether an authority has signed a certificate for a key, however long ago; all in PEM form."""
+    """Return whether a certificate is for this key and signed by this CA, ignoring dates. All arguments are PEM."""
     loaded = x509.load_pem_x509_certificate(certificate)
     try:
         loaded.verify_directly_issued_by(x509.load_pem_x509_certificate(authority))
@@ -185,9 +185,9 @@ def is_certificate_of(certificate: bytes, public_key: bytes, authority: bytes) -
 
 
 def needs_renewal(certificate: Path, authority: Path, hosts: Sequence[str], now: datetime) -> bool:
-    """Return whether a certificate is missing, lacks a host, has not begun, or is two thirds into its life.
+    """Return whether a certificate is missing, lacks a host, is not yet valid, or is past two thirds of its lifetime.
 
-    Dates count only where the authority can give better ones.
+    Dates count only if the CA can issue better ones.
     """
     found = _read(certificate, hosts)
     if found is None:
@@ -199,7 +199,7 @@ def needs_renewal(certificate: Path, authority: Path, hosts: Sequence[str], now:
 
 
 def self_signed(name: str, hosts: Sequence[str], days: int) -> Issued:
-    """Issue a certificate that nobody vouches for; it can be named as its own authority."""
+    """Issue a self-signed certificate, which can also serve as its own CA file."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(name)
     builder = _builder(subject, subject, key.public_key(), days).add_extension(_usage(signs_others=True), critical=True)
@@ -211,10 +211,10 @@ def self_signed(name: str, hosts: Sequence[str], days: int) -> Issued:
 
 
 def renew_self_signed(certificate: Path, key: Path, name: str, hosts: Sequence[str], days: int) -> datetime:
-    """Make a self-signed certificate if there is none, none for all these hosts, or one that has served its time.
+    """Create a self-signed certificate if the current one is missing, lacks a host, or is due for renewal.
 
     Returns:
-        When to ask again: two thirds into the certificate's life.
+        The next renewal time: two thirds into the certificate's lifetime.
 
     Raises:
         StartupError: the files cannot be written.
@@ -233,7 +233,7 @@ def renew_self_signed(certificate: Path, key: Path, name: str, hosts: Sequence[s
 
 
 def _read(path: Path, hosts: Sequence[str]) -> x509.Certificate | None:
-    """Return the certificate of a file if it is for all these hosts."""
+    """Return a file's certificate if it covers all the hosts, otherwise None."""
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -310,11 +310,11 @@ def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def replace_file(path: Path, data: bytes, mode: int = 0o644) -> None:
-    """Write a file; one that is there is replaced at one go."""
+    """Write a file, atomically replacing any existing one."""
     temporary = path.with_name(f".{path.name}.new")
     temporary.unlink(missing_ok=True)
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())  # or a power loss could leave an empty file in the place of the old one
+        os.fsync(file.fileno())  # otherwise a power loss could replace the old file with an empty one
     os.replace(temporary, path)

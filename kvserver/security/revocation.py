@@ -1,4 +1,4 @@
-"""Certificate revocation lists: which serial numbers do not count any more.
+"""Certificate revocation lists (CRLs).
 
 A machine renews its certificates without an operator, so a cluster restored from saved CAs may not know the latest
 ones. Their serial numbers therefore share a prefix, the *lineage*, and revoking one revokes all of them::
@@ -15,13 +15,13 @@ _MARKER = b"kvln"
 
 
 def revoked_serials(data: bytes) -> frozenset[int]:
-    """Return the serial numbers that a file of revocation lists names.
+    """Return the serial numbers in a CRL file.
 
     Args:
-        data: one list in DER form, or any number in PEM form.
+        data: one DER list, or any number of PEM lists.
 
     Raises:
-        ValueError: it is neither.
+        ValueError: the data is in neither format.
     """
     from cryptography import x509  # takes a tenth of a second to load, and few nodes have such a list
 
@@ -40,5 +40,5 @@ def serial_in_lineage(member_id: int, public_key: str) -> int:
 
 
 def lineage_of(serial: int) -> int:
-    """Return what a serial number shares with its renewals; any other serial number stands for itself."""
+    """Return the prefix that a serial number shares with its renewals, or the number itself if it has no lineage."""
     return serial >> 64 << 64 if serial >> 128 == int.from_bytes(_MARKER) else serial

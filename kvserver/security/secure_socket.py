@@ -1,7 +1,7 @@
-"""An encrypted connection that is used like a plain non-blocking socket.
+"""A TLS connection with the interface of a plain non-blocking socket.
 
-So HTTP, the messages between members and snapshot transfers need not know of TLS. Only gRPC has a faster way, which
-begins with :meth:`SecureSocket.release`.
+HTTP, peer messages and snapshot transfers use it without knowing about TLS. Only gRPC takes a faster path, starting
+with :meth:`SecureSocket.release`.
 """
 
 from __future__ import annotations
@@ -19,21 +19,22 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
 _RECEIVED_BYTES = 3 * RECORD_BYTES_MAX
-"""What is read at one go. With the part of a record that came before it makes at most 64 KiB, which every reader takes:
-nothing may be left here decrypted, since the descriptor would not tell of it."""
+"""The size of one read. With a buffered partial record it yields at most 64 KiB, which every reader accepts. No
+plaintext may stay buffered here, because the descriptor would not become readable for it.
+"""
 _SLICE_BYTES = 8 * RECORD_BYTES_MAX
-"""What is encrypted at one go: more would wait encrypted when the peer reads slowly."""
+"""The plaintext encrypted per step, which bounds the ciphertext buffered for a slow peer."""
 
 
 class SecureSocket(socket.socket):
-    """A TLS connection with the behaviour of a socket that does not block.
+    """A TLS connection that behaves like a non-blocking socket.
 
-    What :meth:`send` did not take has to be given to it again next, which is what senders do anyway: a part of it may
-    be encrypted already.
+    After a partial :meth:`send`, the next call must start with the unsent data, because some of it may already be
+    encrypted. Ordinary senders do this anyway.
 
     Args:
-        sock: the connected socket; this object owns the connection from now on.
-        machine: its TLS.
+        sock: the connected socket; this object takes ownership of it.
+        machine: the connection's TLS state.
     """
 
     def __init__(self, sock: socket.socket, machine: TlsMachine) -> None:
@@ -48,7 +49,7 @@ class SecureSocket(socket.socket):
 
     @property
     def machine(self) -> TlsMachine:
-        """The TLS of the connection, as long as it is this object's."""
+        """The connection's TLS state; unavailable after :meth:`dup` or :meth:`release`."""
         assert self._machine is not None
         return self._machine
 
@@ -58,13 +59,11 @@ class SecureSocket(socket.socket):
         """Complete the handshake.
 
         Args:
-            patience_seconds: how long to wait for the peer, in all. Waiting for one's own turn does not count: that is
-                not the peer's fault.
-            received: what was read with :meth:`receive`.
+            timeout_seconds: the total time to wait for the peer, excluding time queued in the handshake throttle.
+            received: bytes already read with :meth:`receive`.
 
         Raises:
-            OSError: it failed; ``ssl.SSLError`` when the two sides do not agree, ``TimeoutError`` when the peer is
-                slow.
+            OSError: the handshake failed: ``ssl.SSLError`` if negotiation fails, ``TimeoutError`` for a slow peer.
         """
         loop = asyncio.get_running_loop()
         turns = turns_of(loop)
@@ -81,17 +80,17 @@ class SecureSocket(socket.socket):
         self._read_ahead = self.machine.decrypt(b"")
 
     def _step(self, received: bytes) -> bool:
-        """Go on with the handshake, up to some milliseconds of computing; return whether it is complete."""
+        """Advance the handshake, which may take milliseconds of CPU; return whether it is complete."""
         machine = self.machine
         try:
             return machine.shake_hands(received)
         finally:
             output = machine.output()
             if output:
-                super().send(output)  # a few kilobytes at the beginning, which every socket takes
+                super().send(output)  # a few kilobytes, which fit into a new socket's send buffer
 
     async def receive(self) -> bytes:
-        """Wait for the next bytes, and return them as they come: encrypted. Only for the handshake."""
+        """Wait for the next bytes and return them undecrypted. Only for the handshake."""
         while True:
             try:
                 return super().recv(_RECEIVED_BYTES)
@@ -99,7 +98,7 @@ class SecureSocket(socket.socket):
                 await self.wait_readable()
 
     async def wait_readable(self) -> None:
-        """Wait until something comes."""
+        """Wait until the socket is readable."""
         loop = asyncio.get_running_loop()
         ready = loop.create_future()
         number = self.fileno()
@@ -112,14 +111,14 @@ class SecureSocket(socket.socket):
     # -- reading --------------------------------------------------------------------------------------------------
 
     def recv(self, buflen: int = 4 * RECORD_BYTES_MAX, flags: int = 0) -> bytes:
-        """Return what has come, decrypted; empty at the end of the stream.
+        """Return decrypted data, or empty bytes at EOF.
 
         Args:
-            buflen: at least 64 KiB; what does not fit waits for the next call, and the descriptor does not tell.
-            flags: none are known.
+            buflen: at least 64 KiB; any excess is buffered without making the descriptor readable.
+            flags: ignored.
 
         Raises:
-            BlockingIOError: nothing, or no complete record.
+            BlockingIOError: no complete record has arrived.
         """
         data = self._read_ahead
         if not data:
@@ -130,7 +129,7 @@ class SecureSocket(socket.socket):
                 return b""
             data = super().recv(_RECEIVED_BYTES)
             if not data:
-                return b""  # cut off without a farewell, as many clients do
+                return b""  # closed without close_notify, as many clients do
             data = machine.decrypt(data)
             if not data:
                 if machine.is_ended:
@@ -147,11 +146,11 @@ class SecureSocket(socket.socket):
         return len(data)
 
     def unread(self, data: bytes) -> None:
-        """Let the next read begin with these bytes. Whoever takes the socket over has to read before it waits."""
+        """Push bytes back for the next read. The socket's next owner must read before it waits."""
         self._read_ahead = data + self._read_ahead
 
     def _discard(self) -> bytes:
-        """Pass over what still comes after the end of what is sent; nobody decrypts it any more."""
+        """Discard data that arrives after close_notify was sent, without decrypting it."""
         if super().recv(_RECEIVED_BYTES):
             raise BlockingIOError
         return b""
@@ -159,13 +158,13 @@ class SecureSocket(socket.socket):
     # -- writing --------------------------------------------------------------------------------------------------
 
     def send(self, data: ReadableBuffer, flags: int = 0) -> int:
-        """Send what the kernel takes, and return how much of the data that is.
+        """Send as much as the kernel accepts, and return the number of plaintext bytes sent.
 
         Raises:
-            BlockingIOError: nothing.
+            BlockingIOError: nothing could be sent.
         """
         if self._finished:
-            raise BrokenPipeError("the connection has ended")
+            raise BrokenPipeError("the connection is closed")
         view = memoryview(data)
         size = len(view)
         sent = 0
@@ -178,7 +177,7 @@ class SecureSocket(socket.socket):
         return sent
 
     def _send_slice(self, data: memoryview) -> int:
-        """Encrypt and send; what is left is sent first next time, when the same data comes again."""
+        """Encrypt and send one slice. Unsent ciphertext is kept until the caller retries with the same data."""
         if self._unsent:
             encrypted, size = self._unsent, self._unsent_of
         else:
@@ -195,7 +194,7 @@ class SecureSocket(socket.socket):
     # -- end ------------------------------------------------------------------------------------------------------
 
     def dup(self) -> SecureSocket:
-        """Return the connection with a descriptor of its own; this object can only be closed then, and says nothing."""
+        """Move the connection to a duplicate descriptor. This object can then only be closed, which sends nothing."""
         machine, self._machine = self.machine, None
         plain = socket.socket(self.family, self.type, self.proto, fileno=socket.dup(self.fileno()))
         other = SecureSocket(plain, machine)
@@ -204,12 +203,12 @@ class SecureSocket(socket.socket):
         return other
 
     def release(self) -> tuple[socket.socket, TlsMachine, bytes]:
-        """Return the plain socket, its TLS, and what was decrypted and not read yet; this object is empty then."""
+        """Detach and return the plain socket, the TLS state and any unread plaintext."""
         machine, self._machine = self.machine, None
         return socket.socket(self.family, self.type, self.proto, fileno=self.detach()), machine, self._read_ahead
 
     def finish(self) -> None:
-        """Tell the peer that nothing more will be sent, which it could not tell from a cut connection otherwise."""
+        """Send close_notify, so that the peer can distinguish EOF from a truncated connection."""
         if self._finished or self._machine is None:
             return
         self._finished = True
@@ -218,18 +217,18 @@ class SecureSocket(socket.socket):
             try:
                 super().send(farewell)
             except OSError:
-                pass  # the peer has gone, or does not read: it learns of the end by the closed connection
+                pass  # the peer is gone or not reading; it will see the connection close
 
     def abort(self) -> None:
-        """Drop the connection: its user reads the end of the stream next, and closes it."""
+        """Abort the connection: its owner reads EOF next, and closes it."""
         self._finished, self._read_ahead = True, b""
         try:
             self.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # it has ended already
+            pass  # already disconnected
 
     def close(self) -> None:
-        """End the connection in order."""
+        """Close the connection gracefully."""
         if self.fileno() >= 0:
             self.finish()
         super().close()

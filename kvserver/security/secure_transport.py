@@ -1,7 +1,6 @@
-"""TLS between an asyncio transport and the protocol that uses it: the fast way for connections of gRPC.
+"""A TLS layer between an asyncio transport and its protocol: the fast path for gRPC connections.
 
-The loop's own TLS costs twice as much processor time for each call: it ends each read with an exception, and copies
-more.
+The event loop's own TLS costs twice the CPU time per call, because it ends each read with an exception and copies more.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ log = logging.getLogger(__name__)
 
 
 class SecureTransport(asyncio.Transport, asyncio.Protocol):
-    """A transport for one protocol, and itself the protocol of a plain transport. Hot: "range, TLS" of ``make bench``.
+    """Acts as the protocol of a plain transport and as a TLS transport. Hot path: "range, TLS" in ``make bench``.
 
     Args:
-        machine: the connection's TLS, after its handshake.
-        protocol: what is connected.
-        received: what was decrypted already.
+        machine: the connection's TLS state, after the handshake.
+        protocol: the application protocol.
+        received: plaintext that was already decrypted.
     """
 
     def __init__(self, machine: TlsMachine, protocol: asyncio.Protocol, received: bytes = b"") -> None:
@@ -49,13 +48,13 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.data_received(self._received)
 
     def data_received(self, data: bytes) -> None:
-        """Decrypt."""
+        """Decrypt the data and pass it to the protocol."""
         if self._is_finished:
-            return  # nobody waits for it any more
+            return  # close_notify was already sent
         try:
             data = self._decrypt(data)
         except ssl.SSLError as error:
-            log.info("a connection ends, since what came is no TLS or was changed on its way: %s", error)
+            log.info("closing a connection after an invalid or corrupted TLS record: %s", error)
             self._plain.abort()
             return
         if data:
@@ -64,19 +63,19 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def eof_received(self) -> bool | None:
-        """Tell that the peer sends nothing more."""
+        """Forward EOF to the protocol."""
         return self._protocol.eof_received()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Tell that the connection ended."""
+        """Notify the protocol that the connection is closed."""
         self._protocol.connection_lost(error)
 
     def pause_writing(self) -> None:
-        """Tell that the peer does not read."""
+        """Ask the protocol to pause writing."""
         self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell that the peer reads again."""
+        """Ask the protocol to resume writing."""
         self._protocol.resume_writing()
 
     # -- transport of the protocol --------------------------------------------------------------------------------
@@ -86,16 +85,16 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
         self._plain.write(self._encrypt(data))
 
     def can_write_eof(self) -> bool:
-        """Whether the connection can end in one direction; TLS knows that."""
+        """Return True: TLS supports half-close."""
         return True
 
     def write_eof(self) -> None:
-        """End what is sent."""
+        """Send close_notify and close the write side."""
         self._say_farewell()
         self._plain.write_eof()
 
     def close(self) -> None:
-        """Send what is queued, then end the connection."""
+        """Flush buffered data, then close the connection."""
         if not self._plain.is_closing():
             self._say_farewell()
             self._plain.close()
@@ -107,42 +106,42 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
             self._encrypt = _nothing
 
     def abort(self) -> None:
-        """End the connection immediately, or as soon as it is made."""
+        """Abort the connection immediately, or as soon as it is established."""
         self._is_aborted = True
         if hasattr(self, "_plain"):
             self._plain.abort()
 
     def is_closing(self) -> bool:
-        """Whether the end has begun."""
+        """Return whether the transport is closing or closed."""
         return self._plain.is_closing()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what is known of the connection; ``common_name`` is that of the peer's verified certificate."""
+        """Return transport information; ``common_name`` comes from the peer's verified certificate."""
         if name == "common_name":
             return self._machine.common_name
         return self._plain.get_extra_info(name, default)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set how much may wait to be sent before the protocol is told to pause."""
+        """Set the high and low water marks for write flow control."""
         self._plain.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        """Return how many bytes wait to be sent."""
+        """Return the size of the write buffer in bytes."""
         return self._plain.get_write_buffer_size()
 
     def is_reading(self) -> bool:
-        """Whether the protocol gets what comes."""
+        """Return whether the transport is receiving."""
         return self._plain.is_reading()
 
     def pause_reading(self) -> None:
-        """Leave what comes in the kernel's buffer."""
+        """Pause reading; incoming data stays in the kernel's buffer."""
         self._plain.pause_reading()
 
     def resume_reading(self) -> None:
-        """Read on."""
+        """Resume reading."""
         self._plain.resume_reading()
 
 
 def _nothing(data: object) -> bytes:
-    """Return what is sent for data that comes after the farewell."""
+    """Discard data written after close_notify."""
     return b""

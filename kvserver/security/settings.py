@@ -1,4 +1,4 @@
-"""The settings of TLS for one side of a node, the clients' or the members', and the names of versions and ciphers."""
+"""TLS settings for a node's client or peer side, and the names of TLS versions and cipher suites."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 VERSIONS = {"TLS1.2": "TLSv1_2", "TLS1.3": "TLSv1_3"}
-"""The names of versions by Go, and so in etcd's flags, to those in ``ssl.TLSVersion``."""
+"""Maps Go's version names, as used in etcd's flags, to those in ``ssl.TLSVersion``."""
 
 CIPHERS = {
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256": "ECDHE-ECDSA-AES128-GCM-SHA256",
@@ -29,7 +29,7 @@ CIPHERS = {
     "TLS_RSA_WITH_AES_256_CBC_SHA": "AES256-SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA256": "AES128-SHA256",
 }
-"""The cipher suites of TLS 1.2 that a node can be limited to: the names of Go, and so of etcd's flag, to OpenSSL's."""
+"""Maps Go's names of the selectable TLS 1.2 cipher suites, as used in etcd's flag, to OpenSSL's."""
 
 CIPHERS_GONE = frozenset(
     (
@@ -40,19 +40,19 @@ CIPHERS_GONE = frozenset(
         "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
     )
 )
-"""Cipher suites that etcd knows and OpenSSL has dropped as broken: left out."""
+"""Cipher suites that etcd accepts but OpenSSL has dropped as insecure. They are ignored."""
 
 CIPHERS_1_3 = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"))
-"""The cipher suites of TLS 1.3. They are always on, as in Go; naming them is allowed and changes nothing."""
+"""The TLS 1.3 cipher suites. As in Go, they are always enabled; listing them has no effect."""
 
 
 @dataclass(frozen=True, slots=True)
 class Generated:
-    """A certificate that the node makes for itself.
+    """Parameters of a self-signed certificate that the node generates.
 
     Attributes:
-        hosts: names and addresses that it is for.
-        years: how long it is valid.
+        hosts: the host names and addresses to cover.
+        years: the validity period.
     """
 
     hosts: tuple[str, ...]
@@ -61,26 +61,26 @@ class Generated:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsSettings:
-    """What one side of a node shows and demands. Paths are of PEM files; empty ones are not set.
+    """TLS settings for a node's client or peer side. Paths name PEM files; empty means unset.
 
     Attributes:
-        flags: prefix of the flags that these settings come from, for messages: ``""`` or ``"peer-"``.
-        cert_file: the node's certificate, with the intermediate ones behind it.
-        key_file: the certificate's key.
-        generated: how the node makes these two; None when somebody else does.
-        trusted_ca_file: authorities whose certificates are accepted. A server that has them demands a certificate.
-        client_cert_auth: a client is the user that its certificate names. Demands one also without a file of
-            authorities; those of the system count then.
+        flags: the prefix of the corresponding flags, for messages: ``""`` or ``"peer-"``.
+        cert_file: the node's certificate, followed by any intermediates.
+        key_file: the certificate's private key.
+        generated: how the node generates these two files; None if the operator supplies them.
+        trusted_ca_file: the trusted CAs. If set, a server requires a client certificate.
+        client_cert_auth: authenticate a client as the user in its certificate's common name. Requires a certificate
+            even without ``trusted_ca_file``; the system CAs then apply.
         crl_file: revocation lists, PEM or DER.
-        crl_may_be_missing: the file may come later; it counts as soon as it is there.
-        client_cert_file: the certificate for connections that the node opens; ``cert_file`` when empty.
-        client_key_file: its key.
-        checks_address: demand that a certificate with names or addresses is that of the machine that it comes from.
-        allowed_common_names: common names that a certificate may have; any when empty.
-        allowed_host_names: host names of which a certificate has to have one; any when empty.
-        version_min: oldest protocol version, such as ``"TLS1.2"``.
-        version_max: newest protocol version; the newest there is when empty.
-        cipher_suites: cipher suites of TLS 1.2 by Go's names; OpenSSL's choice when empty.
+        crl_may_be_missing: allow a missing ``crl_file``, and load it once it appears.
+        client_cert_file: the certificate for outgoing connections; defaults to ``cert_file``.
+        client_key_file: the private key for ``client_cert_file``.
+        checks_address: require a certificate with alternative names to match the peer's source address.
+        allowed_common_names: the accepted common names; empty accepts any.
+        allowed_host_names: a certificate must match one of these host names; empty accepts any.
+        version_min: the minimum protocol version, such as ``"TLS1.2"``.
+        version_max: the maximum protocol version; defaults to the newest available.
+        cipher_suites: TLS 1.2 cipher suites, by Go's names; defaults to OpenSSL's choice.
     """
 
     flags: str = ""
@@ -102,7 +102,7 @@ class TlsSettings:
 
     @property
     def files(self) -> tuple[str, ...]:
-        """All files that are set."""
+        """The paths of all configured files."""
         names = (
             self.cert_file,
             self.key_file,
@@ -122,10 +122,10 @@ MEMBER_FILES = {
     "peer_key_file": "member.key",
     "peer_trusted_ca_file": "members-ca.crt",
 }
-"""The files that a member gets from ``kvserver cert``, by the setting that they are for."""
+"""The files that ``kvserver cert`` writes for a member, by setting."""
 
 CLIENTS_REVOKED, MEMBERS_REVOKED = "clients-ca.crl", "members-ca.crl"
-"""What ``kvserver cert revoke`` adds to a member's files."""
+"""The revocation lists that ``kvserver cert revoke`` adds to a member's folder."""
 
 
 def client_environment(folder: Path) -> dict[str, str]:

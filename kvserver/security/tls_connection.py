@@ -1,15 +1,14 @@
-"""One side of a TLS connection without its socket: encrypted bytes go in and out, and so do plain ones.
+"""A sans-I/O TLS connection: converts between ciphertext and plaintext.
 
-    machine = TlsMachine(context, server_side=True)
-    while not machine.shake_hands(received):
+    machine = TlsConnection(context, server_side=True)
+    while not machine.handshake(received):
         send(machine.output())
     send(machine.output())
     plain = machine.decrypt(received)
-    send(machine.encrypt(answer))
+    send(machine.encrypt(response))
 
-States: *shaking hands* -> *open* -> *ended* by the peer's farewell. Sockets and waiting must not live here: the shells
-are :class:`~kvserver.security.secure_socket.SecureSocket` and
-:class:`~kvserver.security.secure_transport.SecureTransport`.
+States: *handshaking* -> *open* -> *ended* by the peer's close_notify. Sockets and waiting belong in the I/O shells,
+:class:`~kvserver.security.secure_socket.SecureSocket` and :class:`~kvserver.security.secure_transport.SecureTransport`.
 """
 
 from __future__ import annotations
@@ -23,21 +22,21 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 RECORD_BYTES_MAX = 16_384
-"""The most that one TLS record carries."""
+"""The maximum plaintext size of one TLS record."""
 
 
 class TlsMachine:
-    """Encrypts and decrypts one connection. Hot: every byte of an encrypted connection goes through it.
+    """Encrypts and decrypts one connection. Hot path: every encrypted byte passes through it.
 
     Args:
-        context: certificates, authorities and limits.
+        context: the certificates, CAs and restrictions.
         server_side: whether the peer opened the connection.
-        server_name: the name or address that the server's certificate has to hold; of a client only.
+        server_name: the name or address that the server's certificate must match; client side only.
 
     Attributes:
-        common_name: the user that the peer's certificate names, once that is verified and allowed; empty for none.
-        is_ended: whether the peer has said that it sends nothing more.
-        abort: the method that drops the connection, set by the shell that owns it now.
+        common_name: the user in the peer's certificate, once verified and allowed; otherwise empty.
+        is_ended: whether the peer has sent close_notify.
+        abort: the method that aborts the connection, set by the shell that currently owns it.
     """
 
     __slots__ = (
@@ -57,11 +56,11 @@ class TlsMachine:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side, server_name)
-        session = getattr(self._tls, "_sslobj", self._tls)  # what it wraps: two calls less for each request
+        session = getattr(self._tls, "_sslobj", self._tls)  # bypass the wrapper: saves two calls per request
         self._read = session.read
         self._write = session.write
         self._is_amid = True
-        """Whether a part of a record may have been taken in already."""
+        """Whether a partial record may be buffered."""
         self.common_name = ""
         self.is_ended = False
         self.abort: weakref.WeakMethod[Callable[[], None]] | None = None
@@ -69,10 +68,10 @@ class TlsMachine:
     # -- handshake ------------------------------------------------------------------------------------------------
 
     def shake_hands(self, received: bytes = b"") -> bool:
-        """Go on with the handshake; return whether it is complete. :meth:`output` is to be sent in either case.
+        """Advance the handshake and return whether it is complete. Send :meth:`output` in either case.
 
         Raises:
-            ssl.SSLError: the two sides do not agree; what is still to be sent tells the peer.
+            ssl.SSLError: negotiation failed; the pending output holds the alert for the peer.
         """
         self._incoming.write(received)
         try:
@@ -83,32 +82,32 @@ class TlsMachine:
 
     @property
     def protocol(self) -> str | None:
-        """The application protocol that was agreed on (ALPN)."""
+        """The negotiated application protocol (ALPN)."""
         return self._tls.selected_alpn_protocol()
 
     @property
     def certificate(self) -> Mapping[str, Any]:
-        """The peer's verified certificate, as ``ssl.SSLSocket.getpeercert`` describes it; empty when it has none."""
+        """The peer's verified certificate in the format of ``ssl.SSLSocket.getpeercert``; empty if it has none."""
         return self._tls.getpeercert() or {}
 
     @property
     def is_resumable(self) -> bool:
-        """Whether this is a server's side of a TLS 1.2 session; with TLS 1.3 it issues no tickets."""
+        """Whether this is the server side of a TLS 1.2 session; with TLS 1.3 the server issues no tickets."""
         return self._tls.server_side and self._tls.version() == "TLSv1.2"
 
     @property
     def is_resumed(self) -> bool:
-        """Whether the handshake resumed a session. OpenSSL has then verified nothing, and knows no chain."""
+        """Whether the handshake resumed a session, in which case OpenSSL verified nothing and has no chain."""
         return bool(self._tls.session_reused)
 
     def chain(self, *, verified: bool) -> list[Mapping[str, Any]]:
-        """Describe like :attr:`certificate` what the peer sent, or else the verified path up to the trusted CA."""
+        """Return the verified chain up to the trusted CA, or the chain as sent, formatted like :attr:`certificate`."""
         session = self._tls._sslobj  # type: ignore[attr-defined]  # the public methods (3.13) return unparsed DER
         chain = session.get_verified_chain() if verified else session.get_unverified_chain()
         return [one.get_info() for one in chain or ()]
 
     def certificates(self) -> list[bytes]:
-        """Return the certificates that the peer sent in DER form, its own one first."""
+        """Return the certificates that the peer sent as DER, leaf first."""
         if hasattr(self._tls, "get_unverified_chain"):  # since Python 3.13
             return list(self._tls.get_unverified_chain())
         chain = self._tls._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # the same before it was public
@@ -117,16 +116,16 @@ class TlsMachine:
     # -- bytes ----------------------------------------------------------------------------------------------------
 
     def decrypt(self, data: bytes) -> bytes:
-        """Return what the records hold that are complete now; empty when none is.
+        """Return the plaintext of all complete records; empty if there are none.
 
         Raises:
-            ssl.SSLError: this is no TLS, or was changed on its way.
+            ssl.SSLError: the data is not TLS, or was corrupted in transit.
         """
         incoming = self._incoming
         size = incoming.write(data)
         read = self._read
         try:
-            # A record holds less than it is long, and room that is not used costs time.
+            # Plaintext is shorter than its record, and an oversized buffer costs time.
             data = read(size if 0 < size < RECORD_BYTES_MAX and not self._is_amid else RECORD_BYTES_MAX)
         except ssl.SSLWantReadError:
             self._is_amid = True
@@ -154,18 +153,18 @@ class TlsMachine:
         return b"".join(pieces)
 
     def encrypt(self, data: ReadableBuffer) -> bytes:
-        """Return data as records, behind whatever else is to be sent."""
+        """Encrypt data and return the records, preceded by any pending output."""
         self._write(data)
         return self._outgoing.read()
 
     def output(self) -> bytes:
-        """Return what the protocol itself wants to be sent."""
+        """Return pending protocol output, such as handshake messages and alerts."""
         return self._outgoing.read()
 
     def farewell(self) -> bytes:
-        """Return the record that tells the peer that nothing more comes, which a cut connection would not."""
+        """Return the close_notify record, which distinguishes EOF from a truncated connection."""
         try:
             self._tls.unwrap()
         except (ssl.SSLError, ValueError):
-            pass  # the peer's own farewell is not waited for, and a broken connection needs none
+            pass  # do not wait for the peer's close_notify; a broken connection needs none
         return self._outgoing.read()

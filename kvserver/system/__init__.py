@@ -1,2 +1,1 @@
-"""Operating system support: processes, clocks, memory limits, and reading user-supplied files. Used by ``kvctl``
-too."""
+"""Operating system support for the server and ``kvctl``: processes, clocks, memory limits and input files."""

@@ -1,4 +1,4 @@
-"""Tasks that run beside a member for as long as it serves."""
+"""Background tasks that run for a member's lifetime."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ log = logging.getLogger("kvserver.duties")
 
 
 def begin_duty(work: Coroutine[None, None, None], what: str) -> asyncio.Task[None]:
-    """Return a task whose failure is logged at once: nobody awaits it before the member stops.
+    """Start a task and log its failure immediately, since nothing awaits it until shutdown.
 
     Args:
-        work: what it does.
-        what: that in words, such as "makes backups".
+        work: the coroutine to run.
+        what: a verb phrase for the log message, such as "makes backups".
     """
 
     def ended(task: asyncio.Task[None]) -> None:

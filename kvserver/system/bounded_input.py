@@ -1,4 +1,4 @@
-"""Bounded reads of the files and standard input that users name. ``/dev/zero`` or an endless pipe is an error."""
+"""Size-limited reads of user-supplied files and standard input. ``/dev/zero`` or an endless pipe is an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checked input as a file, for what opens files itself: OpenSSL and child processes."""
+"""Size-checked input as a file, for consumers that open files themselves: OpenSSL and child processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvserver.system.bounded_input import read_file
 
 @contextmanager
 def bounded_path(path: str) -> Iterator[str]:
-    """Yield a path with the same content, checked for its size: for OpenSSL, which opens files itself."""
+    """Check a file's size and yield a path with the same content, for OpenSSL to open."""
     data = read_file(path)
     if os.path.isfile(path):
         yield path
@@ -23,7 +23,7 @@ def bounded_path(path: str) -> Iterator[str]:
 
 @contextmanager
 def anonymous_file(data: bytes) -> Iterator[BinaryIO]:
-    """Yield a file without a name that holds the data, in memory where the system can."""
+    """Yield an anonymous file that holds the data, in memory if the platform supports it."""
     file: BinaryIO
     if hasattr(os, "memfd_create"):
         file = open(os.memfd_create("input"), "w+b")  # noqa: SIM115

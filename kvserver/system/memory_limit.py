@@ -11,11 +11,11 @@ from typing import NamedTuple
 from kvserver.limits import MEMORY_BASE_BYTES
 
 _ROUNDING_BYTES = 8 << 20
-"""What is left of the address space differs a little at every start; the budget should not."""
+"""The free address space varies slightly between starts; rounding keeps the budget stable."""
 
 
 class MemoryLimit(NamedTuple):
-    """A limit in bytes, 0 if none is known, and where it comes from."""
+    """A limit in bytes (0 if unknown) and its source."""
 
     size_bytes: int
     source: str
@@ -58,7 +58,7 @@ def _cgroups(root: Path) -> Iterator[MemoryLimit]:
 
 
 def _resource_limits(root: Path) -> Iterator[MemoryLimit]:
-    """Yield what ``ulimit -v`` and ``ulimit -d`` leave: they count mappings that are mostly not resident."""
+    """Yield the headroom under ``ulimit -v`` and ``ulimit -d``, which count mappings that are mostly not resident."""
     if sys.platform == "win32":
         return
     import resource
@@ -73,7 +73,7 @@ def _resource_limits(root: Path) -> Iterator[MemoryLimit]:
 
 
 def _read(path: Path) -> str:
-    """Return a file's text; empty where the system has no such file, or hides it."""
+    """Return a file's text, or an empty string if it is missing or unreadable."""
     try:
         return path.read_text(errors="surrogateescape")
     except OSError:

@@ -1,7 +1,7 @@
-"""How our own processes are started, run their loop and are stopped, alike on POSIX systems and on Windows.
+"""Portable process control for POSIX and Windows: starting, running the event loop, and stopping.
 
-Windows has no SIGTERM between processes, and Ctrl-Break reaches only those that share a console. So a process that
-calls :func:`on_stop_signals` there keeps an event named after its id, and :func:`terminate` sets that event.
+Windows has no SIGTERM between processes, and Ctrl-Break reaches only processes that share a console. There,
+:func:`on_stop_signals` creates an event named after the process id, and :func:`terminate` sets that event.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ _STOP_POLL_SECONDS = 0.05
 
 
 def run_server_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Return what ``asyncio.run`` does, on a loop that has ``add_reader``, which the default one of Windows lacks."""
+    """Like ``asyncio.run``, but on a loop with ``add_reader``, which the default loop on Windows lacks."""
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop if sys.platform == "win32" else None) as runner:
         return runner.run(main)
 
 
 def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool = False) -> Callable[[], None]:
-    """Have the running loop call ``stop`` for SIGINT, SIGTERM and Ctrl-Break; only in the main thread.
+    """Make the running loop call ``stop`` on SIGINT, SIGTERM and Ctrl-Break. Main thread only.
 
-    With ``sigquit`` also for SIGQUIT, the stop signal of container images such as nginx and php-fpm.
+    ``sigquit`` adds SIGQUIT, the stop signal of container images such as nginx and php-fpm.
 
     Returns:
-        A function that gives the signals back, as the end of the loop does too.
+        A function that removes the handlers. Closing the loop also removes them.
     """
     loop = asyncio.get_running_loop()
     taken = ExitStack()
@@ -47,7 +47,7 @@ def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool =
             taken.callback(signal.signal, number, before)
 
         async def poll() -> None:
-            while True:  # neither the event nor a signal ends a wait in select()
+            while True:  # neither the event nor a signal interrupts select()
                 await asyncio.sleep(_STOP_POLL_SECONDS)
                 if asked.take():
                     loop.call_soon(stop, signal.SIGTERM)
@@ -63,17 +63,17 @@ def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool =
 
 
 def child_options(program: str, environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
-    """Return the arguments of ``Popen`` for a child that Ctrl-C does not reach, since its parent stops it in order.
+    """Return ``Popen`` arguments that shield a child from Ctrl-C, so that its parent can stop it gracefully.
 
     Args:
-        program: the first word of its command line.
-        environment: its variables.
+        program: the child's executable.
+        environment: the child's environment variables.
     """
     options: dict[str, Any] = {"env": dict(environment)}
     if sys.platform == "win32":
         options["creationflags"] = subprocess.CREATE_NEW_PROCESS_GROUP
         if program == sys.executable and sys.prefix != sys.base_prefix:
-            options["executable"] = windows.real_python()  # whose id is needed to stop or pause it
+            options["executable"] = windows.real_python()  # stopping or pausing needs the real interpreter's pid
             options["env"]["__PYVENV_LAUNCHER__"] = program
     else:
         options["start_new_session"] = True
@@ -81,7 +81,7 @@ def child_options(program: str, environment: Mapping[str, str] = os.environ) -> 
 
 
 def terminate(process: subprocess.Popen[Any] | asyncio.subprocess.Process) -> None:
-    """Ask a child to stop, as SIGTERM does: one that does not listen for that ends at once."""
+    """Ask a child to stop, like SIGTERM: a child without a handler exits immediately."""
     if sys.platform == "win32":
         try:
             windows.set_event(_STOP_EVENT.format(pid=process.pid))
@@ -92,7 +92,7 @@ def terminate(process: subprocess.Popen[Any] | asyncio.subprocess.Process) -> No
 
 
 def stop_process(process: subprocess.Popen[Any], seconds_max: float) -> None:
-    """Ask a child to stop, kill it if that takes too long, and return when it has ended."""
+    """Terminate a child, kill it after the timeout, and wait for it to exit."""
     terminate(process)
     try:
         process.wait(seconds_max)
@@ -102,7 +102,7 @@ def stop_process(process: subprocess.Popen[Any], seconds_max: float) -> None:
 
 
 def set_paused(pid: int, paused: bool) -> None:
-    """Keep a process from running, or let it go on."""
+    """Suspend or resume a process."""
     if sys.platform == "win32":
         windows.set_suspended(pid, paused)
     else:

@@ -1,6 +1,6 @@
-"""The seams to time and chance, and what a process of our own sets for itself.
+"""Injectable clock and random number generator, and interpreter tuning for server processes.
 
-Nothing but this module reads a clock or an entropy source; the node gets both as arguments, so that tests and the
+Only this module reads a clock or an entropy source. The node receives both as arguments, so that tests and the
 simulation can supply their own.
 """
 
@@ -19,12 +19,12 @@ class Clock(Protocol):
     """A monotonic clock in seconds."""
 
     def monotonic(self) -> float:
-        """Return seconds since an arbitrary start; never goes back."""
+        """Return seconds since an arbitrary origin; the value never decreases."""
         ...
 
 
 class Rng(Protocol):
-    """A source of random numbers; ``random.Random`` is one."""
+    """A random number generator, such as ``random.Random``."""
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
@@ -46,7 +46,7 @@ class SystemClock:
 
 
 def clock_problem(now: float) -> str:
-    """Return why a reading of the wall clock cannot be right; empty if it can.
+    """Return a message if the wall-clock time is implausible, otherwise an empty string.
 
     >>> clock_problem(60), clock_problem(1_800_000_000)
     ("this machine's clock says 1970-01-01; waiting until it is set", '')
@@ -62,7 +62,7 @@ def system_rng() -> Rng:
 
 
 def platform_notices() -> list[str]:
-    """Return what an operator should know of this system and this installation."""
+    """Return warnings for the operator about this platform and installation."""
     import google_crc32c
 
     found = []
@@ -77,24 +77,24 @@ def platform_notices() -> list[str]:
 
 
 def tune_interpreter() -> None:
-    """Set up the interpreter for a process that is nothing but a node; an embedder's settings are its own.
+    """Tune the interpreter for a dedicated server process. Applications that embed a node keep their own settings.
 
-    Called before the rest of the program is loaded; :func:`spare_what_is_loaded` follows when the node serves.
+    Called before the remaining imports; :func:`freeze_heap` follows once the node is serving.
 
-    - The cyclic collector looks at young garbage rarely: reference counting frees nearly everything. During the start,
-      which makes many objects that stay, it hardly ever does.
-    - The log thread gets the interpreter soon after its write is durable, instead of waiting up to five milliseconds
-      for the loop to let go of it: with 100 clients that write one request at a time, half as many more are served.
+    - Young-generation GC runs rarely, since reference counting frees nearly everything. During startup, which creates
+      many long-lived objects, it almost never runs.
+    - The WAL thread gets the GIL soon after its write is durable, instead of waiting up to 5 ms for the event loop to
+      release it. This raises throughput by 50% with 100 clients that each write one request at a time.
     """
     gc.set_threshold(limits.GC_YOUNG_OBJECTS_AT_START, 20, 1000)
     sys.setswitchinterval(limits.THREAD_SWITCH_SECONDS)
 
 
 def spare_what_is_loaded() -> None:
-    """Keep the cyclic collector from walking the code and the store.
+    """Exclude the loaded code and store from cyclic garbage collection.
 
-    The store's values are bytes, which it does not track, but its containers are, and a full collection over millions
-    of them holds the loop for a good part of a second.
+    The collector does not track the store's values (bytes), but it tracks their containers, and a full collection over
+    millions of them blocks the event loop for a large fraction of a second.
     """
     gc.freeze()
     gc.set_threshold(limits.GC_YOUNG_OBJECTS, 20, 1000)

@@ -1,4 +1,4 @@
-"""What a process tells systemd."""
+"""Readiness notification for systemd (``sd_notify``)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ log = logging.getLogger("kvserver.supervisor")
 
 
 def tell_ready() -> None:
-    """Tell systemd that this process serves, if a unit of ``Type=notify`` started it."""
+    """Notify systemd that this process is ready, if it runs in a ``Type=notify`` unit."""
     if sys.platform == "win32":
         return
     address = os.environ.get("NOTIFY_SOCKET")
@@ -24,4 +24,4 @@ def tell_ready() -> None:
             sock.connect(address)
             sock.send(b"READY=1")
     except OSError as error:
-        log.warning("cannot tell the supervisor that this process serves", extra={"error": str(error)})
+        log.warning("cannot notify systemd of readiness", extra={"error": str(error)})

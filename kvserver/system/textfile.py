@@ -1,11 +1,11 @@
-"""Text documents as people save them: bytes of a file or a key as text, whatever editor wrote them.
+"""Decodes text documents from files or keys, whichever editor saved them.
 
-Editors and shells on Windows write a byte order mark, or UTF-16 (PowerShell's ``>``). The mark says so, and so do the
-zero bytes of UTF-16 without one, since no text has any: both are read. A legacy code page says nothing about itself and
-guessing one would change letters silently, so such a document is refused with the place and what to do.
+Windows editors and shells write a byte order mark (BOM) or UTF-16 (PowerShell's ``>``). Both are detected, by the BOM
+or by zero bytes, which text never contains. A legacy code page cannot be detected and a wrong guess would silently
+corrupt characters, so such a document is rejected with the location and a fix.
 
-Used by the node for ``--config-file``, and by the recipes for configurations. :func:`readable` is for the other
-direction: stored text on its way to a terminal or a page.
+Used by the node for ``--config-file`` and by the recipes for configuration. :func:`readable` covers the other
+direction: escaping stored text for a terminal or a web page.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ import re
 
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose BOM is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 
 _WESTERN = re.compile(rb"(?:[\x00-\x7f]|[\x80\x85\x91-\x97\xa0-\xff](?![\x80-\xff]))*")
-"""Letters with accents, quotation marks and dashes of Windows-1252, each between ASCII characters."""
+"""Matches Windows-1252 text: isolated accented letters, quotation marks and dashes among ASCII characters."""
 
 _TYPOGRAPHIC = {
-    "\u00a0": ("a no-break space", "a plain one"),
-    "\u200b": ("an invisible space of no width", "the line anew"),
+    "\u00a0": ("a no-break space", "a plain space"),
+    "\u200b": ("a zero-width space", "the line again"),
     "\u201c": ("a curly quotation mark", 'a straight one, "'),
     "\u201d": ("a curly quotation mark", 'a straight one, "'),
 }
@@ -39,8 +39,7 @@ def decode_text(data: bytes) -> str:
         data: The bytes, in UTF-8, or in UTF-16 or UTF-32.
 
     Raises:
-        ValueError: they are in another encoding; the message says where it shows and what to do, and can follow a name
-            and a colon.
+        ValueError: the data is in another encoding. The message gives the location and a fix, and can follow "name: ".
 
     >>> decode_text("\\ufeffsize: 3".encode("utf-16-le")), decode_text("size: 3".encode("utf-16-be"))
     ('size: 3', 'size: 3')
@@ -55,24 +54,24 @@ UTF-8, or convert it with 'iconv -f WINDOWS-1252 -t UTF-8'
     except UnicodeDecodeError as error:
         if encoding != "utf-8":
             raise ValueError(
-                f"the text begins in {encoding[:6].upper()} and is damaged at byte {start + error.start}: "
-                "save it again, as UTF-8"
+                f"the text starts as {encoding[:6].upper()} but is corrupt at byte {start + error.start}: "
+                "save it again as UTF-8"
             ) from None
         line = data.count(b"\n", 0, start + error.start) + 1
         raise ValueError(
             f"line {line} is not UTF-8 (byte 0x{data[start + error.start]:02x}), so the text is in another encoding, "
             f"{_code_page(data)}"
         ) from None
-    if "\r" in text and "\n" not in text:  # line ends of old Macintosh programs, which TOML does not know
+    if "\r" in text and "\n" not in text:  # classic Mac OS line endings, which TOML rejects
         text = text.replace("\r", "\n")
     return text
 
 
 def _code_page(data: bytes) -> str:
-    """Return which encoding a text is probably in, and what to do.
+    """Return a hint with the probable encoding and how to convert it.
 
-    Accents of Western European languages stand alone among ASCII letters. Other scripts have letters in a row, and
-    which script that is takes more than a few words to tell.
+    Western European accented letters occur singly among ASCII letters. Other scripts produce runs of non-ASCII bytes,
+    and a short sample is not enough to identify the script.
     """
     if _WESTERN.fullmatch(data):
         return "perhaps Windows-1252: save it as UTF-8, or convert it with 'iconv -f WINDOWS-1252 -t UTF-8'"
@@ -83,12 +82,12 @@ def _code_page(data: bytes) -> str:
 
 
 def typographic_hint(text: str) -> str:
-    """Return what to add to a parser's complaint when the text has characters of word processors and web pages.
+    """Return a hint to append to a parse error if the text contains typographic quotes or spaces.
 
-    Parsers complain about what comes after these, and editors show nothing unusual.
+    Parsers report the error after such a character, and editors show nothing unusual.
 
     >>> typographic_hint("size: 3\\nname:\\u00a0x")
-    '; line 2 has a no-break space, as copied from a web page: type a plain one'
+    '; line 2 has a no-break space, as copied from a web page: type a plain space'
     >>> typographic_hint("size: 3")
     ''
     """
@@ -100,7 +99,7 @@ def typographic_hint(text: str) -> str:
 
 
 def _encoding_of(data: bytes) -> tuple[str, int]:
-    """Return the encoding, and where the text begins."""
+    """Return the encoding and the offset at which the text starts."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding, len(mark)

@@ -1,4 +1,4 @@
-"""The calls of Windows that Python's library lacks. Imported on Windows only; failures are ``OSError``."""
+"""Windows API calls that the standard library lacks. Imported on Windows only; failures raise ``OSError``."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ _error_of_status = _declare(_native.RtlNtStatusToDosError, DWORD, LONG)
 
 
 def _checked(result: int, path: str | None = None) -> int:
-    """Return a call's handle or success, or raise why it failed."""
+    """Return a call's result, or raise ``OSError`` if it failed."""
     if not result or result == _INVALID_HANDLE_VALUE:
         code = ctypes.get_last_error()
         raise OSError(None, ctypes.FormatError(code), path, code)
@@ -78,17 +78,17 @@ def _closing(handle: int) -> Iterator[int]:
 
 
 def real_python() -> str:
-    """Return the interpreter itself: the python.exe of a virtual environment only starts it, as another process."""
+    """Return the real interpreter's path: a virtual environment's python.exe is only a launcher process."""
     home: str | None = getattr(sys, "_home", None)
     return os.path.join(home, os.path.basename(sys.executable)) if home else sys.executable
 
 
 def open_shared(path: str, flags: int) -> int:
-    """Return the descriptor of a file that can be renamed and removed while it is open.
+    """Open a file so that it can be renamed and removed while open, and return its descriptor.
 
     Args:
         path: the file.
-        flags: those of ``os.open``: ``O_RDONLY`` or ``O_RDWR``, with ``O_CREAT`` and ``O_EXCL``.
+        flags: ``os.open`` flags: ``O_RDONLY`` or ``O_RDWR``, optionally with ``O_CREAT`` and ``O_EXCL``.
     """
     access = _GENERIC_READ | (_GENERIC_WRITE if flags & os.O_RDWR else 0)
     how = _CREATE_NEW if flags & os.O_EXCL else _OPEN_ALWAYS if flags & os.O_CREAT else _OPEN_EXISTING
@@ -97,12 +97,12 @@ def open_shared(path: str, flags: int) -> int:
 
 
 def end_file_at_cursor(fd: int) -> None:
-    """Cut or extend a file. Unlike ``os.ftruncate`` it writes no zeros, though the new bytes read as such."""
+    """Truncate or extend a file. Unlike ``os.ftruncate`` it writes no zeros, though new bytes read as zero."""
     _checked(_set_end_of_file(msvcrt.get_osfhandle(fd)))
 
 
 def try_lock_byte(fd: int, offset: int) -> bool:
-    """Lock one byte of a file until that is closed; return False if somebody else has."""
+    """Lock one byte of a file until it is closed; return False if the byte is already locked."""
     locked = _lock_file(msvcrt.get_osfhandle(fd), offset, 0, 1, 0)
     if not locked and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION:
         return False
@@ -110,7 +110,7 @@ def try_lock_byte(fd: int, offset: int) -> bool:
 
 
 class NamedEvent:
-    """A flag that other processes of the same user set by its name, with :func:`set_event`."""
+    """An auto-reset event that the same user's other processes can set with :func:`set_event`."""
 
     def __init__(self, name: str) -> None:
         self._handle = _checked(_create_event(None, False, False, name))
@@ -120,18 +120,18 @@ class NamedEvent:
         return _wait(self._handle, 0) == _WAIT_OBJECT_0
 
     def close(self) -> None:
-        """Give the name up."""
+        """Close the event and release its name."""
         _close_handle(self._handle)
 
 
 def set_event(name: str) -> None:
-    """Set a :class:`NamedEvent`; ``FileNotFoundError`` if no process has one of that name."""
+    """Set a :class:`NamedEvent`; raise ``FileNotFoundError`` if none has that name."""
     with _closing(_open_event(_EVENT_MODIFY_STATE, False, name)) as event:
         _checked(_set_event(event))
 
 
 def set_suspended(pid: int, suspended: bool) -> None:
-    """Stop all threads of a process, or let them go on."""
+    """Suspend or resume all threads of a process."""
     with _closing(_open_process(_PROCESS_SUSPEND_RESUME, False, pid)) as process:
         status = (_suspend_process if suspended else _resume_process)(process)
     if status < 0:
@@ -139,7 +139,7 @@ def set_suspended(pid: int, suspended: bool) -> None:
 
 
 def share_descriptor(fd: int, pid: int) -> int:
-    """Return a handle by which another process can use an open file."""
+    """Duplicate an open file's handle into another process, and return the new handle."""
     theirs = HANDLE()
     with _closing(_open_process(_PROCESS_DUP_HANDLE, False, pid)) as process:
         ours = msvcrt.get_osfhandle(fd)
@@ -171,29 +171,29 @@ class _JobAccounting(ctypes.Structure):
 
 
 class JobObject:
-    """Processes with all their descendants. They are killed when this process ends, unless they were released."""
+    """A job object: processes and their descendants, killed when this process exits unless released."""
 
     def __init__(self) -> None:
         self._handle = _checked(_create_job(None, None))
         self._limit(_JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)
 
     def add(self, pid: int) -> None:
-        """Take in a process, and the children that it starts from now on."""
+        """Add a process and its future children to the job."""
         with _closing(_open_process(_PROCESS_SET_QUOTA_AND_TERMINATE, False, pid)) as process:
             _checked(_assign_to_job(self._handle, process))
 
     def process_count(self) -> int:
-        """Return how many run."""
+        """Return the number of running processes."""
         counts = _JobAccounting()
         _checked(_query_job(self._handle, counts.KIND, ctypes.byref(counts), ctypes.sizeof(counts), None))
         return int(counts.active)
 
     def kill(self, status: int) -> None:
-        """End all with an exit status."""
+        """Terminate all processes with this exit status."""
         _checked(_terminate_job(self._handle, status))
 
     def release(self) -> None:
-        """Let the processes go on by themselves; the last call."""
+        """Close the job and leave its processes running. Must be the last call."""
         with _closing(self._handle):
             self._limit(0)
 

@@ -1,11 +1,10 @@
-"""What a member serves to its clients: the ports, the JSON gateway, health, metrics, version.
+"""A member's client-facing ports: listeners, the JSON gateway, and the health, metrics and version endpoints.
 
-The data path: ``listener`` accepts and recognises the protocol -> HTTP/2 sockets go to ``wire``, which hands what is
-not gRPC to ``http2``; HTTP/1.1 sockets go to ``connections``: plain requests are read and answered on the bare socket
-(``direct``), all others by Tornado (``http1``) -> ``exchange`` (one request and its answer) -> ``site`` (which page or
-RPC) -> ``pages``, or ``gateway``: the RPC handlers of ``api``, called with an exchange in the place of a gRPC
-connection, between ``jsonpb`` and ``gojson``; large answers go through ``slices``.
-``server`` puts them together.
+``listener`` accepts a connection and detects its protocol. HTTP/2 goes to ``wire``, which passes non-gRPC requests to
+``http2``. HTTP/1.1 goes to ``connections``: simple requests are served on the raw socket (``http1_fast_path``), the
+rest by Tornado (``http1``). Each request becomes an ``exchange``, which ``routing`` sends to ``status_pages`` or
+``gateway``. The gateway calls the RPC handlers of ``api`` with the exchange in place of a gRPC connection, and converts
+JSON with ``jsonpb`` and ``gojson``; large responses go through ``json_streaming``. ``server`` assembles the parts.
 """
 
 from kvserver.web.listener import ListenError

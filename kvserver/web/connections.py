@@ -1,16 +1,15 @@
-"""HTTP/1.1 connections: plain ones on the bare socket, all others on Tornado's machinery, with deadlines.
+"""HTTP/1.1 connection management: the fast path, the fallback to Tornado, and timeouts.
 
-Every connection begins as a :class:`~kvserver.web.http1_fast_path.DirectConnection` and moves to Tornado with the first
-request that is not plain.
+Every connection starts as a :class:`~kvserver.web.http1_fast_path.FastPathConnection` and moves to Tornado on the first
+request that the fast path cannot serve.
 
-Tornado parses and frames; two costs of its request path are avoided. A head that was seen before (clients repeat
-theirs) is not parsed again. TCP_NODELAY stays on instead of being switched twice a request.
+Tornado does the parsing and framing, with two optimizations. Parsed request heads are cached, since clients repeat
+them, and TCP_NODELAY stays on instead of being toggled twice per request.
 
-Deadlines are kept by one timer for all connections rather than one for each request: a connection is closed when a
-request's head takes too long from its first byte, or the body of a unary request stops coming. An idle connection
-between requests may stay.
+One timer enforces the timeouts of all connections. A connection is closed if a request head takes too long after its
+first byte, or the body of a unary request stalls. Idle keep-alive connections stay open.
 
-Not here: what is answered (``exchange``), accepting (``listener``).
+Not here: responses (``exchange``) and accepting connections (``listener``).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ _HEAD_TOO_LARGE = (
 
 
 class _Stream(IOStream):
-    """A stream that counts what it reads, and whose Nagle algorithm stays off."""
+    """A stream that counts received bytes and keeps Nagle's algorithm disabled."""
 
     def __init__(self, sock: socket.socket, received: bytes) -> None:
         super().__init__(sock)
@@ -52,10 +51,10 @@ class _Stream(IOStream):
         self._received_before = received
 
     def set_nodelay(self, value: bool) -> None:
-        """Keep TCP_NODELAY as it was set at the start."""
+        """Do nothing: TCP_NODELAY stays on."""
 
     def close(self, exc_info: Any = False) -> None:
-        """Close, after saying why if a request's head is too long to read."""
+        """Close the stream, first sending a 431 if the request head was too large."""
         reads_head = self.exchange is not None and self.exchange.phase is Phase.HEAD
         if isinstance(exc_info, UnsatisfiableReadError) and reads_head and not self.closed():
             try:
@@ -65,7 +64,7 @@ class _Stream(IOStream):
         super().close(exc_info)
 
     def read_from_fd(self, buf: bytearray | memoryview) -> int | None:
-        """Read, first what came before this stream took over, and count."""
+        """Read and count bytes, starting with those received before the handover."""
         before = self._received_before
         if before:
             size: int | None = min(len(buf), len(before))
@@ -79,10 +78,10 @@ class _Stream(IOStream):
 
 
 class _Http1(HTTP1Connection):
-    """One request on a connection, with a memory of parsed heads.
+    """One request on a connection, with a cache of parsed heads.
 
-    Overrides one method of Tornado that is not public. Without the memory, a request of Python's ``http.client``, which
-    sends head and body apart and so comes here, costs 1.4 times the processor time.
+    Overrides a private Tornado method. Python's ``http.client`` sends head and body separately and so misses the fast
+    path; without the cache its requests cost 1.4 times the CPU time.
     """
 
     heads: dict[bytes, tuple[str, ParsedHeaders]]
@@ -101,25 +100,25 @@ class _Http1(HTTP1Connection):
 
 
 class _Served:
-    """One connection of Tornado's and where it stands."""
+    """A connection served by Tornado, with its timeout state."""
 
     __slots__ = ("exchange", "mark", "phase", "seen", "since", "stream", "task")
 
     def __init__(self, stream: _Stream) -> None:
         self.stream = stream
         self.exchange: TornadoExchange | None = None
-        self.mark = -1  # bytes received when the last request ended; of a new connection the first ones are under way
-        self.phase: Phase | None = None  # what the sweep saw last, with how many bytes, and since when
+        self.mark = -1  # bytes received when the last request ended; -1 so that a new connection is not idle
+        self.phase: Phase | None = None  # the phase at the last sweep; `seen` is its byte count, `since` its start
         self.seen = 0
         self.since = 0.0
         self.task: asyncio.Task[None] | None = None
 
 
 class HttpConnections:
-    """Serves HTTP/1.1 on connections that others accept.
+    """Serves HTTP/1.1 on accepted connections.
 
     Args:
-        site: what is served.
+        site: routes the requests.
     """
 
     def __init__(self, site: Site) -> None:
@@ -136,7 +135,7 @@ class HttpConnections:
 
     @property
     def connection_count(self) -> int:
-        """Connections that are open now."""
+        """The number of open connections."""
         return len(self._direct) + len(self._served)
 
     @property
@@ -145,7 +144,7 @@ class HttpConnections:
         return self._requests_ended + sum(connection.requests for connection in self._direct)
 
     def serve(self, sock: socket.socket, peer: str) -> None:
-        """Serve a connected, non-blocking socket until its end."""
+        """Serve a connected, non-blocking socket until it closes."""
         name = sock.machine.common_name if isinstance(sock, SecureSocket) else ""
         connection = DirectConnection(
             self._site, self._plain_heads, sock, peer, name, hand_over=self._take_over, on_close=self._forget
@@ -158,7 +157,7 @@ class HttpConnections:
         self._requests_ended += connection.requests
 
     def _take_over(self, connection: DirectConnection, received: bytes) -> None:
-        """Go on with a connection on Tornado's machinery."""
+        """Move a connection from the fast path to Tornado."""
         self._forget(connection)
         served = _Served(_Stream(connection.sock, received))
         self._served.add(served)
@@ -187,7 +186,7 @@ class HttpConnections:
                 ):
                     break
                 served.mark = stream.bytes_received
-                # A client that is as fast as we are would never let others have their turn.
+                # Yield, or a fast client would starve the others.
                 await asyncio.sleep(0)
         except (StreamClosedError, UnsatisfiableReadError, ConnectionError):
             pass
@@ -217,18 +216,18 @@ class HttpConnections:
             if served.phase is not exchange.phase or (exchange.phase is Phase.BODY and received != served.seen):
                 served.phase, served.seen, served.since = exchange.phase, received, now
             elif now - served.since > limit:
-                log.info("closing the HTTP connection of %s: its request did not become complete", exchange.peer)
+                log.info("closing the HTTP connection of %s: timed out reading the request", exchange.peer)
                 served.stream.close()
 
     def drain(self) -> None:
-        """End the endless calls; each answer from now on is the last of its connection, and says so."""
+        """End long-lived calls, and send ``Connection: close`` with every further response."""
         self._site.is_stopping = True
         for served in list(self._served):
             if served.exchange is not None and served.exchange.is_endless:
                 served.exchange.stop()
 
     def close_idle(self) -> None:
-        """Close the connections on which no request is under way."""
+        """Close the connections that have no request in flight."""
         for connection in [one for one in self._direct if not one.is_busy]:
             connection.close()
         for served in list(self._served):
@@ -237,14 +236,14 @@ class HttpConnections:
                 served.stream.close()
 
     def abort(self) -> None:
-        """Drop all connections at once."""
+        """Abort all connections immediately."""
         for connection in list(self._direct):
             connection.close()
         for served in list(self._served):
             served.stream.close()
 
     async def close(self) -> None:
-        """End all connections; calls that are still open are told that the server stopped."""
+        """Close all connections; open calls fail with "server stopped"."""
         self._site.is_stopping = True
         if self._timer is not None:
             self._timer.cancel()

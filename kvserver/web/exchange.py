@@ -1,14 +1,14 @@
-"""One HTTP request and its answer, lean: the answer is composed as bytes.
+"""An HTTP request and its response, which is composed directly as bytes.
 
-An :class:`Exchange` is what pages and RPCs answer to. A :class:`StreamingExchange` gets its request in pieces:
-it finds out where the request goes (a page, an RPC, nowhere), and gathers the body or passes it on. What a request's
-head says (target, call metadata, origin) is worked out once per distinct head and remembered beside Tornado's parsed
-headers, since a client's heads differ in Content-Length at most.
+Pages and RPCs respond through an :class:`Exchange`. A :class:`StreamingExchange` receives its request in chunks: it
+looks up the target (a page, an RPC or an error) and buffers or forwards the body. Everything derived from a request
+head (target, call metadata, origin) is computed once per distinct head and cached with Tornado's parsed headers, since
+a client's heads differ at most in Content-Length.
 
-``phase`` goes HEAD -> BODY -> ANSWER; an answer may come early, in BODY, and closes the connection then. After the
-answer, or when the client went away, nothing more is written.
+``phase`` goes HEAD -> BODY -> RESPONSE. An early response, sent during BODY, closes the connection. Nothing is written
+after the response or after the client disconnects.
 
-Not here: reading and writing (``direct``, ``http1``, ``http2``), JSON and RPCs (``gateway``), the pages (``pages``).
+Not here: I/O (``http1_fast_path``, ``http1``, ``http2``), JSON and RPCs (``gateway``), pages (``status_pages``).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ MESSAGE_TYPE = JSON_TYPE + GRPC_METADATA
 
 
 class Phase(Enum):
-    """What a request is waiting for."""
+    """The part of the exchange that is pending."""
 
     HEAD = 1
     BODY = 2
@@ -47,67 +47,67 @@ class Phase(Enum):
 
 
 class PendingCall(Protocol):
-    """A unary call that was begun for a request."""
+    """A request's unary call in progress."""
 
     def closed(self) -> None:
-        """Learn that the client went away before the answer."""
+        """Handle a client disconnect before the response."""
         ...
 
     def stop(self) -> None:
-        """End the call, because the server stops."""
+        """End the call because the server is shutting down."""
         ...
 
 
 class BodyReader(Protocol):
-    """A streaming call, which reads the request's body piece by piece."""
+    """A streaming call that consumes the request body in chunks."""
 
     @property
     def is_endless(self) -> bool:
-        """Whether the call lasts as long as its client likes."""
+        """Whether the call is long-lived: only the client ends it."""
         ...
 
     @property
     def held_bytes(self) -> int:
-        """How much of an unfinished message it keeps."""
+        """The buffered size of an incomplete message."""
         ...
 
     def receive(self, data: bytes) -> None:
-        """Take a piece of the body."""
+        """Handle a chunk of the request body."""
         ...
 
     def receive_end(self) -> None:
-        """Learn that the body is complete."""
+        """Handle the end of the request body."""
         ...
 
     def connection_closed(self) -> None:
-        """Learn that the client went away."""
+        """Handle a client disconnect."""
         ...
 
     def stop(self) -> None:
-        """End the call, because the server stops."""
+        """End the call because the server is shutting down."""
         ...
 
 
 class Target(Protocol):
-    """Where a request goes.
+    """The handler that a request is routed to.
 
     Attributes:
-        is_stream: the body is wanted piece by piece, by ``open_stream``; else as a whole, by ``run``.
+        is_stream: whether it takes the body in chunks (``open_stream``) or whole (``run``).
     """
 
     is_stream: bool
 
     def open_stream(self, exchange: StreamingExchange) -> BodyReader:
-        """Begin a streaming call."""
+        """Start a streaming call."""
         ...
 
     def run(self, exchange: Exchange, body: bytes) -> None:
-        """Answer a request that is complete."""
+        """Respond to a complete request."""
         ...
 
 
 class ParsedHeaders(HTTPHeaders):
-    """Headers of a request, shared by all requests with the same head, with what was worked out from them."""
+    """Request headers and the values derived from them, shared by all requests with the same head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,10 +117,10 @@ class ParsedHeaders(HTTPHeaders):
         self._asked: dict[object, str | None] = {}
         self._complete = False
 
-    # Tornado asks for the same five names at every request; the answers of a shared head do not change.
+    # Tornado looks up the same five headers on every request, so lookups on a shared head are cached.
 
     def complete(self) -> ParsedHeaders:
-        """Say that no header will be added any more; return itself."""
+        """Mark the headers as complete, which enables the lookup cache; return self."""
         self._complete = True
         self._asked.clear()
         return self
@@ -141,31 +141,31 @@ class ParsedHeaders(HTTPHeaders):
 
 
 class Router(Protocol):
-    """What a request asks of the site that serves its port.
+    """The interface that an exchange needs from the site serving its port.
 
     Attributes:
-        body_bytes_max: largest body that is kept; of a larger one only the size counts.
-        is_stopping: the server stops, and answers in HTTP/1.1 tell their clients to leave.
+        body_bytes_max: the largest body that is buffered; a larger one is only counted.
+        is_stopping: the server is shutting down, so HTTP/1.1 responses carry ``Connection: close``.
     """
 
     body_bytes_max: int
     is_stopping: bool
 
     def target_of(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
-        """Return where the request goes."""
+        """Return the request's target."""
         ...
 
     def target_with_certificate(self, start_line: RequestStartLine, target: Target) -> Target:
-        """Return where a request goes instead of ``target`` if its client's certificate names a user."""
+        """Return the target to use instead of ``target`` when the client certificate names a user."""
         ...
 
     def refuse_body(self, exchange: Exchange, size: int) -> None:
-        """Answer a request whose body is above the limit."""
+        """Reject a request whose body exceeds the limit."""
         ...
 
 
 class _Date:
-    """The Date header line, remade once a second."""
+    """The Date header line, cached for one second."""
 
     def __init__(self) -> None:
         self._second = 0
@@ -183,7 +183,7 @@ date_line = _Date().line
 
 
 def take_write(pieces: deque[bytes]) -> bytes:
-    """Remove as many of the first pieces as make one write, and return them joined."""
+    """Pop enough chunks for one write, and return them joined."""
     taken = []
     size = 0
     while pieces and size < limits.HTTP_WRITE_BYTES:
@@ -193,16 +193,16 @@ def take_write(pieces: deque[bytes]) -> bytes:
 
 
 class Exchange:
-    """One request and its answer, whoever reads the one and writes the other.
+    """One request and its response, independent of the transport.
 
     Attributes:
         start_line: the request line.
-        headers: the request's headers.
+        headers: the request headers.
         peer: the client's address.
-        certificate_name: the user that the client's certificate names; empty where certificates name none.
-        phase: what is being waited for.
-        call: the unary call that was begun for it.
-        closes: whether the answer said that the connection ends with it.
+        certificate_name: the user named by the client certificate; empty without certificate authentication.
+        phase: the part of the exchange that is pending.
+        call: the request's unary call, if one is in progress.
+        closes: whether the response carried ``Connection: close``.
     """
 
     start_line: RequestStartLine
@@ -218,27 +218,27 @@ class Exchange:
         self.phase = Phase.HEAD
 
     def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
-        """Write a whole answer, with its body in pieces and a Content-Length of ``size``."""
+        """Write a complete response with the given body parts and a Content-Length of ``size``."""
         raise NotImplementedError
 
     def send_message(self, body: bytes) -> None:
-        """Answer with an RPC's message."""
+        """Respond with an RPC message."""
         self._send(200, MESSAGE_TYPE, body)
 
     def send_json(self, status: int, body: bytes) -> None:
-        """Answer with JSON."""
+        """Respond with JSON."""
         self._send(status, JSON_TYPE, body)
 
     def send_text(self, status: int, text: str, headers: bytes = b"") -> None:
-        """Answer with a failure as Go's ``http.Error`` does, with a line feed behind the text."""
+        """Respond with a plain-text error and a trailing newline, like Go's ``http.Error``."""
         self._send(status, headers + FAILURE_TYPE, text.encode() + b"\n")
 
     def send_body(self, status: int, headers: bytes, body: bytes) -> None:
-        """Answer with header lines of one's own."""
+        """Respond with custom header lines."""
         self._send(status, headers, body)
 
     def send_large_message(self, pieces: list[bytes]) -> None:
-        """Answer with an RPC's message that is not copied to one piece."""
+        """Respond with an RPC message in parts, without joining them."""
         if not self._answered:
             self._answered = True
             self.call = None
@@ -251,9 +251,9 @@ class Exchange:
             self._answer(status, headers, (body if self.start_line.method != "HEAD" else b"",), len(body))
 
     def _http1_head(self, status: int, headers: bytes, size: int) -> bytes:
-        """Return the head of an answer in HTTP/1.1."""
+        """Return an HTTP/1.1 response head."""
         parsed = self.headers
-        # An answer before the end of the request closes the connection: the rest of the body is not worth reading.
+        # An early response closes the connection: the rest of the request body is not worth reading.
         connection = CLOSE if self.phase is Phase.BODY or self._site.is_stopping else parsed.connection
         self.closes = connection is CLOSE
         return b"HTTP/1.1 %d %b\r\n%b%b%bContent-Length: %d\r\n%b\r\n" % (
@@ -268,7 +268,7 @@ class Exchange:
 
 
 class StreamingExchange(Exchange):
-    """An exchange whose request comes in pieces, and whose answer may be a stream."""
+    """An exchange whose request arrives in chunks and whose response may be streamed."""
 
     _target: Target
     _body: list[bytes]
@@ -277,23 +277,23 @@ class StreamingExchange(Exchange):
 
     @property
     def is_stream(self) -> bool:
-        """Whether the request belongs to a streaming call, which may rest as long as it likes."""
+        """Whether this is a streaming call, which may stay idle indefinitely."""
         return self._stream is not None
 
     @property
     def is_endless(self) -> bool:
-        """Whether the request lasts as long as its client likes, as a watch does."""
+        """Whether the request is long-lived, like a watch."""
         return self._stream is not None and self._stream.is_endless
 
     @property
     def held_bytes(self) -> int:
-        """How much of the unfinished request is kept."""
+        """The buffered size of the incomplete request."""
         if self._stream is not None:
             return self._stream.held_bytes
         return self._body_bytes if self._body else 0
 
     def begin(self, start_line: RequestStartLine, headers: ParsedHeaders) -> None:
-        """Take the head."""
+        """Handle the request head."""
         self.start_line = start_line
         self.headers = headers
         self.phase = Phase.BODY
@@ -306,7 +306,7 @@ class StreamingExchange(Exchange):
             self._stream = target.open_stream(self)
 
     def on_body(self, data: bytes, is_last: bool) -> None:
-        """Take a piece of the body."""
+        """Handle a chunk of the request body."""
         if is_last:
             self.phase = Phase.ANSWER
         if self._stream is not None:
@@ -326,7 +326,7 @@ class StreamingExchange(Exchange):
             self._target.run(self, b"".join(self._body))
 
     def on_closed(self) -> None:
-        """Learn that the client went away."""
+        """Handle a client disconnect."""
         self._answered = True
         if self._stream is not None:
             self._stream.connection_closed()
@@ -334,19 +334,19 @@ class StreamingExchange(Exchange):
             self.call.closed()
 
     def stop(self) -> None:
-        """End the call, because the server stops."""
+        """End the call because the server is shutting down."""
         call = self._stream or self.call
         if call is not None:
             call.stop()
 
     def start_stream(self, status: int, headers: bytes) -> None:
-        """Write the head of a streamed answer."""
+        """Write the head of a streaming response."""
         raise NotImplementedError
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
-        """Write a piece of a streamed answer; ``written`` is called later, when the socket took it."""
+        """Write a response chunk; ``written`` is called later, once the socket has accepted it."""
         raise NotImplementedError
 
     def end_stream(self, data: bytes) -> None:
-        """Write the last piece of a streamed answer and end it."""
+        """Write the last chunk and end the response."""
         raise NotImplementedError

@@ -1,11 +1,11 @@
-"""The JSON gateway: which path calls which RPC, and how an HTTP exchange looks to an RPC handler.
+"""The JSON gateway: maps paths to RPCs, and adapts HTTP exchanges to RPC handlers.
 
-The gateway has no RPCs of its own. It calls the handlers of the gRPC methods table with an HTTP exchange in the place
-of the gRPC connection: :class:`UnaryCall` is the ``Responder`` of a unary RPC, :class:`StreamCall` the ``ServerStream``
-of a streaming one. Requests are turned from JSON into the message's bytes before, answers from bytes to JSON after.
+The gateway has no RPCs of its own. It calls the handlers in the gRPC method table with an HTTP exchange in place of the
+gRPC connection: :class:`UnaryCall` is the ``Responder`` of a unary RPC, :class:`StreamCall` the ``ServerStream`` of a
+streaming one. Requests are converted from JSON to protobuf, and responses back to JSON.
 
-States of a stream: headers are written with the first message, as etcd's gateway does; a failure before that is an
-answer of its own status, a failure after it a last ``{"error":...}`` line.
+As in etcd's gateway, a stream's headers are sent with its first message. An earlier failure sets the HTTP status; a
+later one becomes a final ``{"error":...}`` line.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvserver.wire.server import StreamHandler, StreamMethod, UnaryMethod
 log = logging.getLogger(__name__)
 
 PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
-"""Names of the gateway; the last two are those of older releases, which clients still use."""
+"""The gateway's path prefixes; the last two come from older etcd releases and are still used by clients."""
 
 _ROUTES = """
 kv/range                          KV.Range
@@ -96,7 +96,7 @@ _NO_METADATA: Mapping[bytes, bytes] = MappingProxyType({})
 
 
 class CallHead:
-    """What an RPC handler learns of its caller; shaped as the head of a gRPC request."""
+    """A call's path, metadata and timeout, with the same attributes as a gRPC request head."""
 
     __slots__ = ("metadata", "path", "timeout_seconds")
 
@@ -107,11 +107,11 @@ class CallHead:
 
 
 class BadTimeoutError(Exception):
-    """The ``Grpc-Timeout`` header cannot be read; the message is etcd's."""
+    """The ``Grpc-Timeout`` header is malformed; the message matches etcd's."""
 
 
 class Rpc:
-    """One RPC as the gateway serves it."""
+    """An RPC with its handler and JSON codecs."""
 
     def __init__(self, method: MethodDescriptor, handler: UnaryMethod | StreamMethod | None) -> None:
         service = method.containing_service.full_name
@@ -126,7 +126,7 @@ class Rpc:
 
 
 def build_routes(methods: Mapping[bytes, UnaryMethod | StreamMethod]) -> dict[str, Rpc]:
-    """Return the RPC of each path below ``/v3/``, given the gRPC methods table."""
+    """Map each path under ``/v3/`` to its RPC, given the gRPC method table."""
     services = {
         service.name: service
         for module in (rpc_pb2, lock_pb2, election_pb2)
@@ -148,13 +148,13 @@ def build_routes(methods: Mapping[bytes, UnaryMethod | StreamMethod]) -> dict[st
 
 
 def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
-    """Return the metadata and the timeout that HTTP headers carry for an RPC.
+    """Extract an RPC's metadata and timeout from HTTP headers.
 
-    ``Authorization`` and ``Grpc-Metadata-*`` become metadata, ``Grpc-Timeout`` the deadline. Of a repeated header the
-    first counts.
+    ``Authorization`` and ``Grpc-Metadata-*`` become metadata, and ``Grpc-Timeout`` the deadline. For a repeated header
+    the first value wins.
 
     Raises:
-        BadTimeoutError: the timeout is not digits and a unit.
+        BadTimeoutError: the timeout is not digits followed by a unit.
     """
     metadata: dict[bytes, bytes] = {}
     timeout_seconds = None
@@ -175,13 +175,13 @@ def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
 
 
 def error_body(code: int, message: str) -> bytes:
-    """Write an error as etcd 3.7 does; ``error`` is there for clients written for 3.5, which read nothing else."""
+    """Format an error like etcd 3.7, plus the ``error`` field, the only one that clients of 3.5 read."""
     text = quote(message)
     return b'{"error":' + text + b',"code":%d,"message":' % code + text + b"}"
 
 
 def stream_error_body(code: int, message: str) -> bytes:
-    """Write an error as the last line of a stream, with the names of etcd 3.7 and those of 3.5."""
+    """Format an error as a stream's last line, with the field names of both etcd 3.7 and 3.5."""
     status = HTTP_STATUS.get(code, 500)
     return b'{"error":{"code":%d,"message":%b,"grpc_code":%d,"http_code":%d,"http_status":%b}}\n' % (
         code,
@@ -193,19 +193,19 @@ def stream_error_body(code: int, message: str) -> bytes:
 
 
 def _unwritable(rpc: Rpc, error: Exception) -> KvError:
-    """Log that an answer cannot be written as JSON; return what its client is told."""
-    log.error("an answer of %s cannot be written as JSON", rpc.path.decode(), exc_info=error)
-    return KvError(f"the call was made, but its answer cannot be written as JSON: {error}", Code.INTERNAL)
+    """Log that a response cannot be encoded as JSON, and return the error for the client."""
+    log.error("cannot encode a response of %s as JSON", rpc.path.decode(), exc_info=error)
+    return KvError(f"the call was executed, but its response cannot be encoded as JSON: {error}", Code.INTERNAL)
 
 
 _LIMITS = WireLimits()
-"""What RPC handlers read their high-water mark from."""
+"""The limits from which RPC handlers read the high-water mark."""
 
 
 class UnaryCall:
-    """An HTTP exchange in the place of a gRPC connection, for one unary call.
+    """Adapts an HTTP exchange to the ``Responder`` of one unary call.
 
-    Hot: one object a request (benchmark ``gateway``).
+    Hot path: one object per request (benchmark ``gateway``).
     """
 
     __slots__ = ("_conversion", "_exchange", "_open", "_rpc", "_timer")
@@ -249,7 +249,7 @@ class UnaryCall:
         self.fail(1, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
     def respond(self, stream_id: int, message: bytes) -> None:
-        """Answer with a serialized message; nothing if the caller is gone."""
+        """Respond with a serialized message, unless the client has disconnected."""
         if len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message):
             self.respond_in_parts(stream_id, [message])
         elif self._take():
@@ -261,7 +261,7 @@ class UnaryCall:
                 self._exchange.send_message(answer)
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
-        """Answer with a large serialized message; nothing if the caller is gone."""
+        """Respond with a large serialized message, unless the client has disconnected."""
         if self._take():
             self._conversion = Conversion(json_slices(self._rpc.response, parts), self._converted)
             self._conversion.run()
@@ -275,7 +275,7 @@ class UnaryCall:
             self._exchange.send_large_message(result)
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
-        """Answer with an error; nothing if the caller is gone."""
+        """Respond with an error, unless the client has disconnected."""
         if self._take():
             self._exchange.send_json(HTTP_STATUS.get(code, 500), error_body(code, message))
 
@@ -287,25 +287,25 @@ class UnaryCall:
         return was_open
 
     def closed(self) -> None:
-        """The client went away."""
+        """Handle a client disconnect."""
         self._take()
         if self._conversion is not None:
             self._conversion.cancel()
             self._conversion = None
 
     def stop(self) -> None:
-        """End the call, because the server stops."""
+        """End the call because the server is shutting down."""
         self.fail(1, StoppedError.code, StoppedError.message)
 
 
 class StreamCall:
-    """An HTTP exchange as the ``ServerStream`` of one streaming RPC.
+    """Adapts an HTTP exchange to the ``ServerStream`` of one streaming RPC.
 
     Attributes:
-        limits: bounds, of which handlers mind the high-water mark.
-        buffered_bytes: bytes of answers that the client has not taken yet.
-        closed: whether the stream ended, from either side.
-        is_endless: whether it lasts as long as its client likes.
+        limits: the wire limits; handlers observe the high-water mark.
+        buffered_bytes: response bytes not yet written to the client.
+        closed: whether either side has ended the stream.
+        is_endless: whether the stream is long-lived: only the client ends it.
     """
 
     def __init__(self, exchange: StreamingExchange, rpc: Rpc, head: CallHead, message_bytes_max: int) -> None:
@@ -324,7 +324,7 @@ class StreamCall:
         self._handler: StreamHandler | None = None
         self._started = False
         self._half_closed = False
-        self._unconverted: deque[Sequence[bytes]] = deque()  # a large message, and all that came behind it
+        self._unconverted: deque[Sequence[bytes]] = deque()  # a large message and those queued after it
         self._conversion: Conversion | None = None
         self._queue: deque[bytes] = deque()
         self._writing_bytes = 0
@@ -341,13 +341,13 @@ class StreamCall:
 
     @property
     def held_bytes(self) -> int:
-        """How much of an unfinished message is kept."""
+        """The buffered size of an incomplete message."""
         return self._splitter.pending_bytes
 
     # -- the client's side --------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Take a piece of the request's body."""
+        """Handle a chunk of the request body."""
         if self.closed or self._half_closed:
             return
         try:
@@ -360,7 +360,7 @@ class StreamCall:
             self._malformed(error)
 
     def receive_end(self) -> None:
-        """The request's body is complete."""
+        """Handle the end of the request body."""
         if self.closed or self._half_closed:
             return
         try:
@@ -375,7 +375,7 @@ class StreamCall:
 
     def _message(self, value: bytes) -> None:
         if self._half_closed or (not self._rpc.takes_stream and self._handler is not None):
-            return  # a unary request is its first value; what follows is ignored, as by Go's decoder
+            return  # like Go's decoder, ignore everything after a unary request's first value
         message = self._rpc.request.from_json(value)
         handler = self._open_handler()
         if handler is not None and not self.closed:
@@ -383,7 +383,7 @@ class StreamCall:
 
     def _malformed(self, error: JsonError) -> None:
         if self._handler is not None:
-            log.info("request stream from %s ends: %s", self.peer, error)
+            log.info("malformed request stream from %s: %s", self.peer, error)
             self._half_close()
             return
         code = Code.UNKNOWN if self._rpc.takes_stream else Code.INVALID_ARGUMENT
@@ -408,7 +408,7 @@ class StreamCall:
         return self._handler
 
     def connection_closed(self) -> None:
-        """The client went away."""
+        """Handle a client disconnect."""
         self._stop_timer()
         if self._conversion is not None:
             self._conversion.cancel()
@@ -476,7 +476,7 @@ class StreamCall:
         self._pump()
 
     def stop(self) -> None:
-        """End the stream, because the server stops."""
+        """End the stream because the server is shutting down."""
         self._give_up(StoppedError())
 
     def _expire(self) -> None:
@@ -504,7 +504,7 @@ class StreamCall:
         self._conversion.run_soon()
 
     def _lines(self) -> Slices:
-        """Write the first message that waits, and more while they are small: one at a time might never catch up."""
+        """Encode the next queued message, plus more while they are small: one at a time might never catch up."""
         pieces: list[bytes] = []
         size = 0
         while self._unconverted and size < limits.HTTP_WRITE_BYTES:

@@ -1,11 +1,11 @@
-"""JSON as Go's decoder reads it: where a value ends, and what exactly is wrong with one that does not parse.
+"""A JSON scanner that mimics Go's decoder: it finds value boundaries and reproduces Go's syntax errors.
 
-Clients of the gateway see the texts of Go's ``encoding/json``, and some compare them. Values are parsed by orjson; this
-machine runs only when orjson refuses a body, to word the refusal, and on request streams, to find where one message
-ends and the next begins. It is resumable: input may arrive in any pieces. States are the methods ``_in_...``; the stack
-holds what encloses the current value.
+Gateway clients see the messages of Go's ``encoding/json``, and some compare them. orjson parses the values; this
+scanner runs only to produce the error when orjson rejects a body, and to split request streams into messages. It is
+incremental: input may be split anywhere. The ``_in_...`` methods are its states, and the stack holds the enclosing
+containers.
 
-Not here: what a value means (``jsonpb``), and any limit on its size (the callers bound what they feed).
+Not here: the meaning of values (``jsonpb``) and size limits (callers bound their input).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _KEY, _MEMBER, _ELEMENT = "object key", "object key:value pair", "array element"
 
 
 class JsonError(Exception):
-    """The text is not JSON; the message is Go's."""
+    """The input is not valid JSON; the message matches Go's."""
 
 
 def quote_char(char: int) -> str:
-    """Write one byte the way Go's errors show it."""
+    """Quote one byte as Go's error messages do."""
     if char == 0x27:
         return "'\\''"
     if char == 0x22:
@@ -42,9 +42,9 @@ def quote_char(char: int) -> str:
 
 
 class Splitter:
-    """Cuts a stream of JSON values into the bytes of each.
+    """Splits a stream of JSON values into the bytes of each value.
 
-    ``feed`` takes input, ``values`` yields the values completed so far, ``finish`` says that no more input comes.
+    ``feed`` appends input, ``values`` yields the completed values, and ``finish`` signals EOF.
     """
 
     def __init__(self) -> None:
@@ -57,19 +57,19 @@ class Splitter:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of a value that has not ended yet."""
+        """The buffered size of an incomplete value."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> Splitter:
-        """Take more input; return itself."""
+        """Append input; return self."""
         self._buffer += data
         return self
 
     def values(self) -> Iterator[bytes]:
-        """Yield the values that are complete.
+        """Yield the completed values.
 
         Raises:
-            JsonError: the input is not JSON from here on; the splitter is of no use afterwards.
+            JsonError: the input is invalid; the splitter is unusable afterwards.
         """
         buffer = self._buffer
         while self._position < len(buffer):
@@ -79,7 +79,7 @@ class Splitter:
                     break
             char = buffer[self._position]
             if self._step(char):
-                # A number ends at the byte behind it; everything else with its own last byte.
+                # A number is terminated by the following byte; other values by their own last byte.
                 yield self._cut(self._position)
                 continue
             self._position += 1
@@ -89,10 +89,10 @@ class Splitter:
                 yield self._cut(self._position)
 
     def finish(self) -> list[bytes]:
-        """Say that the input ended; return a last number or literal that only the end could end.
+        """Signal EOF, and return a trailing number or literal that EOF completes.
 
         Raises:
-            JsonError: it ended within a value.
+            JsonError: the input ended inside a value.
         """
         if not self._seen:
             return []
@@ -112,7 +112,7 @@ class Splitter:
         self._seen = False
         return value.strip(_SPACE)
 
-    # Each state takes one byte, sets the next state, and answers whether a top-level value ended before that byte.
+    # Each state consumes a byte, sets the next state, and returns whether a top-level value ended before that byte.
 
     def _fail(self, char: int, context: str) -> bool:
         raise JsonError(f"invalid character {quote_char(char)} {context}")
@@ -276,12 +276,12 @@ _LENIENT = json.JSONDecoder(parse_constant=_no_constant)
 
 
 def first_value(body: bytes, scan_bytes_max: int) -> object:
-    """Return the first value of a body that orjson refused, as Go's decoder would: what follows it does not matter.
+    """Return the first value of a body that orjson rejected, ignoring trailing data like Go's decoder.
 
-    An empty body is None.
+    An empty body yields None.
 
     Raises:
-        JsonError: there is none, in Go's words if the fault is within the first ``scan_bytes_max`` bytes.
+        JsonError: there is no valid value; the message is Go's if the error is in the first ``scan_bytes_max`` bytes.
     """
     text = body.decode("utf-8", "replace").lstrip(" \t\r\n")
     if not text:

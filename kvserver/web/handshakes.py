@@ -1,7 +1,7 @@
-"""The TLS handshakes of one listener: each a task with a deadline, so that none holds up another connection.
+"""A listener's TLS handshakes. Each runs in its own task with a deadline, so none blocks another connection.
 
-A connection comes in as it was accepted, and is handed over encrypted, with the protocol that it speaks: the one agreed
-on in the handshake (ALPN), or else what the first decrypted bytes announce. Who does not speak TLS is told to in HTTP.
+An accepted socket is handed over encrypted, together with its protocol, which is negotiated by ALPN or else detected
+from the first decrypted bytes. A plaintext client gets an HTTP error that says to use TLS.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from kvserver.web.protocols import ENCRYPTED_PORT, PEEK_BYTES, Protocol, explana
 log = logging.getLogger(__name__)
 
 HandOver = Callable[[str, SecureSocket, str, bytes], None]
-"""Takes the protocol, the connection, the peer's name and the first decrypted bytes that were looked at."""
+"""Receives the protocol, the connection, the peer's address and the peeked plaintext."""
 
 Refuse = Callable[[str, str, bytes], None]
-"""Is told the peer's name, why it was refused, and its first bytes."""
+"""Receives the peer's address, the reason for rejecting it, and its first bytes."""
 
 
 def attend(sock: socket.socket, work: Coroutine[None, None, None], tasks: set[asyncio.Task[None]]) -> None:
-    """Do some work for a connection in a task that stands in ``tasks`` until its end.
+    """Run a connection's coroutine in a task, tracked in ``tasks`` until it finishes.
 
-    The work closes the connection. If the task is cancelled before it begins, nothing of the work runs, so the
-    connection is closed here.
+    The coroutine closes the socket. A task cancelled before it starts never runs the coroutine, so the socket is closed
+    here on cancellation.
     """
 
     def ended(task: asyncio.Task[None]) -> None:
@@ -44,12 +44,12 @@ def attend(sock: socket.socket, work: Coroutine[None, None, None], tasks: set[as
 
 
 class Handshakes:
-    """Makes accepted connections secure ones.
+    """Performs the TLS handshake on accepted connections.
 
     Args:
-        credentials: what is shown and demanded.
-        hand_over: gets the connections.
-        refuse: hears of those that fail.
+        credentials: the certificates and verification rules.
+        hand_over: called with each established connection.
+        refuse: called for each rejected connection.
     """
 
     def __init__(self, credentials: Credentials, hand_over: HandOver, refuse: Refuse) -> None:
@@ -59,15 +59,15 @@ class Handshakes:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
-        """Return how many are under way."""
+        """Return the number of handshakes in progress."""
         return len(self._tasks)
 
     def begin(self, sock: socket.socket, peer: str) -> None:
-        """Take a connection that was just accepted."""
+        """Start the handshake on a newly accepted connection."""
         attend(sock, self._secure(sock, peer), self._tasks)
 
     def close(self) -> None:
-        """Give up those that are under way."""
+        """Cancel the handshakes in progress."""
         for task in self._tasks:
             task.cancel()
 
@@ -109,7 +109,7 @@ class Handshakes:
 
 
 async def _protocol_of(sock: SecureSocket) -> tuple[str, bytes]:
-    """Return the protocol that a connection speaks, and the bytes that told it; they are left to be read."""
+    """Return a connection's protocol and the bytes that identified it, which stay unread."""
     agreed = sock.machine.protocol
     if agreed is not None:
         return (Protocol.GRPC if agreed == "h2" else Protocol.HTTP), b""
@@ -130,7 +130,7 @@ async def _protocol_of(sock: SecureSocket) -> tuple[str, bytes]:
 
 
 def _address_in(peer: str) -> str:
-    """Return the IP address in a peer's name; empty on a unix socket.
+    """Return the IP address of a ``host:port`` peer; empty for a Unix socket.
 
     >>> _address_in("[::1]:5"), _address_in("unix")
     ('::1', '')
@@ -139,7 +139,7 @@ def _address_in(peer: str) -> str:
 
 
 async def dismiss(sock: socket.socket, farewell: bytes = b"") -> None:
-    """Close a connection so that the peer can read what was sent to it: bytes that nobody took would reset it."""
+    """Close a connection after draining its input: unread bytes would cause a reset and lose the response."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(limits.DISMISSAL_SECONDS):
@@ -151,6 +151,6 @@ async def dismiss(sock: socket.socket, farewell: bytes = b"") -> None:
             while await loop.sock_recv(sock, 65_536):
                 pass
     except OSError:
-        pass  # it has gone, or does not read on
+        pass  # the peer is gone or not reading
     finally:
         sock.close()

@@ -1,6 +1,6 @@
-"""The exchange of an HTTP/1.1 request that Tornado reads and frames.
+"""The exchange for an HTTP/1.1 request that Tornado parses and frames.
 
-Not here: sockets and deadlines (``connections``), plain requests (``direct``).
+Not here: sockets and timeouts (``connections``), simple requests (``http1_fast_path``).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
-    """A request that Tornado reads: the delegate of its messages."""
+    """An exchange that acts as Tornado's message delegate."""
 
     def __init__(self, site: Router, connection: HTTP1Connection, peer: str, certificate_name: str = "") -> None:
         super().__init__(site, peer, certificate_name)
@@ -31,31 +31,31 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     # -- Tornado's calls ----------------------------------------------------------------------------------------------
 
     def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
-        """Take the head."""
+        """Handle the request head."""
         assert isinstance(start_line, RequestStartLine)
         assert isinstance(headers, ParsedHeaders)
         self._connection.set_close_callback(self.on_closed)
         self.begin(start_line, headers)
         if self.is_stream:
-            self._connection.set_max_body_size(1 << 62)  # of the whole stream; each message has its limit
+            self._connection.set_max_body_size(1 << 62)  # for the whole stream; each message has its own limit
             return
         length = headers.get("Content-Length") or ""
         if length.isdecimal() and len(length) < 20 and int(length) > limits.HTTP_DRAIN_BYTES_MAX:
             self._site.refuse_body(self, int(length))
 
     def data_received(self, chunk: bytes) -> None:
-        """Take a piece of the body."""
+        """Handle a chunk of the request body."""
         self.on_body(chunk, False)
 
     def finish(self) -> None:
-        """The body is complete."""
+        """Handle the end of the request body."""
         self.on_body(b"", True)
 
     def on_connection_close(self) -> None:
-        """The client went away."""
+        """Handle a client disconnect."""
         self.on_closed()
 
-    # -- answers ------------------------------------------------------------------------------------------------------
+    # -- responses ----------------------------------------------------------------------------------------------------
 
     def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         self._write_rest(deque((self._http1_head(status, headers, size), *body)))
@@ -69,7 +69,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
             self._connection.finish()
 
     def start_stream(self, status: int, headers: bytes) -> None:
-        """Write the head of a streamed answer."""
+        """Write the head of a streaming response."""
         if self._answered:
             return
         parsed = HTTPHeaders.parse((self.headers.cors + headers + date_line()).decode("latin1"))
@@ -80,7 +80,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         )
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
-        """Write a piece of a streamed answer; ``written`` is called when the socket took it."""
+        """Write a response chunk; ``written`` is called once the socket has accepted it."""
         if not self._answered:
             self._write(data, written)
 
@@ -95,7 +95,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         future.add_done_callback(done)
 
     def end_stream(self, data: bytes) -> None:
-        """Write the last piece of a streamed answer and end it."""
+        """Write the last chunk and end the response."""
         if self._answered:
             return
         self._answered = True
@@ -105,8 +105,8 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     @staticmethod
     def _forget_write(future: asyncio.Future[None]) -> None:
-        """A write whose failure the close callback tells of anyway."""
+        """Discard a write's future; the close callback reports failures anyway."""
         if future.done() and not future.cancelled():
             error = future.exception()
             if error is not None and not isinstance(error, StreamClosedError):
-                log.info("writing an answer failed: %s", error)
+                log.info("failed to write a response: %s", error)

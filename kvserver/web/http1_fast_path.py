@@ -1,15 +1,14 @@
-"""HTTP/1.1 connections as long as they are plain: a whole request in one read, an answer of known length.
+"""The HTTP/1.1 fast path: a whole request in one read, and a response of known length.
 
-That is what clients of the JSON gateway send nearly always, and Tornado's machinery for the general case costs more
-than all the rest of such a request. So a connection begins here, on the bare socket. A request is *plain* if it is
-HTTP/1.1, came whole in one read, has a body of known length, wishes nothing of its connection, and is no stream. The
-first one that is not plain, and whatever the parser finds odd, hands the connection over to Tornado for good, with the
-bytes that were read: there is one implementation of everything that is not plain, and it is Tornado's.
+Nearly all gateway requests are like this, and Tornado's general machinery costs more than the rest of such a request,
+so every connection starts here, on the raw socket. A request is *simple* if it is HTTP/1.1, arrived in one read, has a
+body of known length, has no connection options, and is not a stream. On the first other or malformed request, the
+connection and the bytes already read move to Tornado permanently, so the general case has a single implementation.
 
-States: *idle* (waiting for a request) -> *busy* (the request is being answered; more bytes are kept, at most one read's
-worth) -> *idle*; left by ``closed`` or ``handed over``.
+States: *idle* (waiting for a request) -> *busy* (responding; at most one further read is buffered) -> *idle*. The final
+states are *closed* and *handed over*.
 
-The parsed heads come from Tornado's parsers and are shared with the connections it serves.
+Heads are parsed by Tornado's parsers and shared with the connections that it serves.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _NOT_PLAIN_HEADERS = ("Transfer-Encoding", "Expect", "Upgrade")
 
 
 class PlainHead:
-    """What a plain request's head says; remembered by its bytes."""
+    """The parsed head of a simple request, cached by its raw bytes."""
 
     __slots__ = ("body_bytes", "headers", "start_line", "target")
 
@@ -45,14 +44,14 @@ class PlainHead:
 
 
 class PlainHeads:
-    """The heads seen so far: plain ones as what they say, others as None."""
+    """A cache of parsed request heads; heads that need Tornado map to None."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self._heads: dict[bytes, PlainHead | None] = {}
 
     def get(self, data: bytes) -> PlainHead | None:
-        """Return what a request's head says, if the head is of the plain form."""
+        """Return the parsed head, or None if the request is not simple."""
         try:
             return self._heads[data]
         except KeyError:
@@ -89,16 +88,16 @@ class PlainHeads:
 
 
 class DirectConnection(Exchange):
-    """One plain connection, and the exchange of its current request. Hot (benchmark ``gateway``).
+    """A fast-path connection, which is also the exchange of its current request. Hot path (benchmark ``gateway``).
 
     Args:
-        site: what is served.
-        heads: the shared memory of heads.
-        sock: connected and non-blocking.
+        site: routes the requests.
+        heads: the shared head cache.
+        sock: a connected, non-blocking socket.
         peer: the client's address.
-        certificate_name: the user that the client's certificate names; empty where certificates name none.
-        hand_over: takes the socket, and what was read from it and not used.
-        on_close: called when the connection ended here.
+        certificate_name: the user named by the client certificate; empty without certificate authentication.
+        hand_over: moves the connection and its unconsumed bytes to Tornado.
+        on_close: called if the connection closes on the fast path.
     """
 
     def __init__(
@@ -120,24 +119,24 @@ class DirectConnection(Exchange):
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
         self._kept = b""
-        self._unsent: deque[bytes] | None = None  # while an answer takes several writes
-        self._refused = b""  # what the socket did not take; TLS wants the very same again
+        self._unsent: deque[bytes] | None = None  # set while a response needs several writes
+        self._refused = b""  # the rest of a partial write; TLS requires retrying with the same bytes
         self._open = True
         self._reading = False
         self._ended = False
 
     def start(self) -> None:
-        """Serve the first request, and go on."""
+        """Start reading and serve the first request."""
         self._read_on()
         self._readable()
 
     @property
     def is_busy(self) -> bool:
-        """Whether a request is being answered."""
+        """Whether a request is in flight."""
         return self.phase is Phase.ANSWER
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         if not self._open:
             return
         self._open = False
@@ -173,12 +172,12 @@ class DirectConnection(Exchange):
             return
         if not data:
             if self.phase is Phase.ANSWER:
-                self._ended = True  # the client may have closed its half only, and get its answer
+                self._ended = True  # the client may have half-closed and still expect the response
                 self._read_no_more()
             else:
                 self.close()
         elif self.phase is Phase.ANSWER:
-            self._kept = data  # the next request came before its time: no more reading until it is its turn
+            self._kept = data  # a pipelined request: stop reading until the current response is sent
             self._read_no_more()
         else:
             self._request(data)
@@ -188,7 +187,7 @@ class DirectConnection(Exchange):
         try:
             head = self._heads.get(data[:end]) if end > 3 else None
         except Exception:
-            log.exception("the request %.80r of %s cannot be read", data, self.peer)
+            log.exception("cannot parse the request %.80r from %s", data, self.peer)
             self.close()
             return
         if head is None or len(data) != end + head.body_bytes:
@@ -205,7 +204,7 @@ class DirectConnection(Exchange):
         try:
             target.run(self, data[end:])
         except Exception:
-            log.exception("answering %s %s failed", head.start_line.method, head.start_line.path)
+            log.exception("failed to handle %s %s", head.start_line.method, head.start_line.path)
             self.send_text(500, "Internal Server Error")
 
     def _leave(self, data: bytes) -> None:
@@ -225,7 +224,7 @@ class DirectConnection(Exchange):
             self._write_later((head, *body))
 
     def _write_later(self, pieces: Sequence[bytes]) -> None:
-        """Write the rest of an answer as the socket takes it, one write in a pass of the loop."""
+        """Write the rest of a response as the socket allows, one write per loop iteration."""
         unsent = self._unsent = deque(pieces)
         self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._refused or take_write(unsent)))
 
@@ -255,7 +254,7 @@ class DirectConnection(Exchange):
         if self._ended or self.closes:
             self.close()
         elif kept:
-            # In its turn, not at once: a client that pipelines must not keep the loop.
+            # Defer it: a pipelining client must not monopolize the event loop.
             self.phase = Phase.ANSWER
             self._loop.call_soon(self._go_on, kept)
 

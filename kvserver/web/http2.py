@@ -1,7 +1,7 @@
-"""Pages and the JSON gateway over HTTP/2, on the connections of ``wire``.
+"""Serves status pages and the JSON gateway over the HTTP/2 connections of ``wire``.
 
-A request's head is put into the form of HTTP/1.1, so that one :class:`~kvserver.web.routing.Site` judges and routes the
-requests of both; the header lines of its answer become a header block.
+Request heads are converted to HTTP/1.1 form, so that one :class:`~kvserver.web.routing.Site` validates and routes both
+protocols. Response header lines are converted to a header block.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ _CONTINUE = http_block(100, ())
 
 
 class Http2Requests:
-    """Serves the requests of HTTP/2 connections that are not gRPC.
+    """Serves non-gRPC requests on HTTP/2 connections.
 
     Args:
-        site: what is served.
+        site: routes the requests.
 
     Attributes:
-        requests_total: requests begun so far.
+        requests_total: the number of requests started.
     """
 
     def __init__(self, site: Site) -> None:
@@ -37,7 +37,7 @@ class Http2Requests:
         self.requests_total = 0
 
     def route(self, fields: tuple[Field, ...]) -> HttpFactory:
-        """Return what begins the requests with these headers."""
+        """Return the handler factory for requests with these headers."""
         is_small = sum(len(name) + len(value) for name, value in fields) <= limits.HTTP_HEAD_CACHED_BYTES_MAX
         return self._remembered(fields) if is_small else self._route(fields)
 
@@ -76,7 +76,7 @@ class Http2Requests:
 
 
 class Http2Exchange(StreamingExchange):
-    """A request on a stream of HTTP/2, and that stream's handler. Hot: one object a request.
+    """The exchange and handler of one HTTP/2 stream. Hot path: one object per request.
 
     Attributes:
         wire: the stream.
@@ -86,7 +86,7 @@ class Http2Exchange(StreamingExchange):
     _written: Callable[[], None] | None = None
 
     def on_drained(self) -> None:
-        """Learn that all of the answer so far has left."""
+        """Handle the flush of all buffered response data."""
         written, self._written = self._written, None
         if written is not None:
             written()
@@ -101,16 +101,16 @@ class Http2Exchange(StreamingExchange):
             self.wire.end()
 
     def start_stream(self, status: int, headers: bytes) -> None:
-        """Write the head of a streamed answer."""
+        """Write the head of a streaming response."""
         self.wire.send_head(_block(status, self.headers.cors, headers, date_line()))
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
-        """Write a piece of a streamed answer; ``written`` is called when the socket took it."""
+        """Write a response chunk; ``written`` is called once the socket has accepted it."""
         self._written = written
         self.wire.send_body((data,))
 
     def end_stream(self, data: bytes) -> None:
-        """Write the last piece of a streamed answer and end it."""
+        """Write the last chunk and end the response."""
         self._answered = True
         self.wire.send_body((data,))
         self.wire.end()
@@ -118,6 +118,6 @@ class Http2Exchange(StreamingExchange):
 
 @lru_cache(maxsize=64)
 def _block(status: int, *lines: bytes) -> bytes:
-    """Return header lines as a header block; the answers of one second have a few different ones."""
+    """Encode header lines as a header block. Cached: responses within one second share a few blocks."""
     fields = (line.partition(b": ") for line in b"".join(lines).splitlines())
     return http_block(status, ((name.lower(), value) for name, _, value in fields))

@@ -1,10 +1,10 @@
-"""Large messages as JSON, a slice at a time, so that the loop turns in between.
+"""Encodes large messages as JSON in slices, yielding to the event loop in between.
 
-Neither the message nor its JSON is ever one object: parsing or copying ten megabytes holds the loop for many
+Neither the message nor its JSON is ever held as one object: parsing or copying 10 MB blocks the loop for many
 milliseconds. A serialized message is a sequence of fields, and any run of whole fields is a message of the same type.
-So runs of ``JSON_SLICE_BYTES`` are parsed and written one by one; a field larger than that is taken apart in its turn.
+So runs of ``JSON_SLICE_BYTES`` are parsed and encoded one at a time, and larger fields are split recursively.
 
-Not here: what the JSON of a field is (``jsonpb``).
+Not here: the JSON encoding of fields (``jsonpb``).
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.web.jsonpb import Codec, codec_of
 
 Slices = Generator[None, None, list[bytes]]
-"""Pauses after each slice, and returns JSON in pieces."""
+"""A generator that yields after each slice and returns the JSON in parts."""
 
 _VARINT, _LENGTH_DELIMITED = 0, 2
-"""The wire types that the protocol's messages have."""
+"""The only wire types that etcd's messages use."""
 
 
 class Conversion:
-    """Runs slices on the loop.
+    """Runs a sliced conversion on the event loop.
 
     Args:
-        slices: the work.
-        done: gets the JSON in pieces, or what went wrong.
+        slices: the conversion.
+        done: called with the JSON parts, or with the exception.
     """
 
     def __init__(self, slices: Slices, done: Callable[[list[bytes] | Exception], None]) -> None:
@@ -45,10 +45,10 @@ class Conversion:
         self._next: asyncio.Handle | None = None
 
     def run(self) -> None:
-        """Work for a moment, and go on in the loop's next pass if there is more."""
+        """Run for one time slice, and continue in the next loop iteration if unfinished."""
         self._next = None
         now = time.monotonic()
-        share = (now - self._paused_at) / 4  # of what others took: a busy loop must not starve a large answer
+        share = (now - self._paused_at) / 4  # of the time others used: a busy loop must not starve a large response
         until = now + min(max(share, limits.JSON_SLICE_SECONDS_MIN), limits.JSON_SLICE_SECONDS_MAX)
         try:
             next(self._slices)
@@ -63,21 +63,21 @@ class Conversion:
             self.run_soon()
 
     def run_soon(self) -> None:
-        """Work from the loop's next pass on."""
+        """Schedule the conversion for the next loop iteration."""
         self._next = asyncio.get_running_loop().call_soon(self.run)
 
     def cancel(self) -> None:
-        """Give up; ``done`` is not called any more."""
+        """Cancel the conversion; ``done`` will not be called."""
         if self._next is not None:
             self._next.cancel()
 
 
 def has_few_values(codec: Codec, message: bytes) -> bool:
-    """Return whether a message that is larger than a slice takes no longer than one."""
+    """Return whether a message larger than a slice has so few values that it encodes within one."""
     if len(message) > limits.JSON_WHOLE_BYTES_MAX:
         return False
     left = limits.JSON_WHOLE_FIELDS_MAX
-    small = limits.JSON_SLICE_BYTES // left  # whatever is in such fields, together they are one slice
+    small = limits.JSON_SLICE_BYTES // left  # fields this small add up to one slice at most
     unread: list[tuple[Descriptor, int, int]] = [(codec.descriptor, 0, len(message))]
     try:
         for descriptor, position, end in unread:
@@ -91,17 +91,17 @@ def has_few_values(codec: Codec, message: bytes) -> bool:
                     if inner is not None and inner is not KeyValue.DESCRIPTOR:
                         unread.append((inner, start, position))
     except (LookupError, DecodeError):
-        return False  # its conversion reports what is wrong
+        return False  # the conversion will report the error
     return True
 
 
 def json_slices(codec: Codec, parts: Sequence[bytes]) -> Slices:
-    """Return the slices that write what ``codec.to_json`` writes for a message in parts, which are cut anywhere."""
+    """Return a sliced equivalent of ``codec.to_json`` for a message split into arbitrary parts."""
     return _message(codec, _Reader(parts), sum(map(len, parts)))
 
 
 class _Reader:
-    """Reads bytes that are in parts, and copies little more of them than is asked for."""
+    """Reads from a sequence of byte strings, copying little more than requested."""
 
     def __init__(self, parts: Sequence[bytes]) -> None:
         self._parts: deque[bytes | memoryview] = deque(parts)
@@ -110,7 +110,7 @@ class _Reader:
         taken = []
         while size > 0:
             if not self._parts:
-                raise DecodeError("the message is cut off")
+                raise DecodeError("the message is truncated")
             part = self._parts.popleft()
             if len(part) > size:
                 view = memoryview(part)
@@ -125,8 +125,8 @@ class _Reader:
 
 
 def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
-    """Write the next ``size`` bytes as an object."""
-    written: dict[str, list[bytes]] = {}  # by field: its values, each behind a comma
+    """Encode the next ``size`` bytes as a JSON object."""
+    written: dict[str, list[bytes]] = {}  # each field's values, each preceded by a comma
 
     def keep(name: str, pieces: list[bytes]) -> None:
         if codec.descriptor.fields_by_name[name].is_repeated:
@@ -166,7 +166,7 @@ def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
 
 
 def _base64(reader: _Reader, size: int) -> Slices:
-    """Write the next ``size`` bytes as a string."""
+    """Encode the next ``size`` bytes as a base64 string."""
     step = 3 * limits.JSON_SLICE_BYTES  # a multiple of three needs no padding
     pieces = [b'"']
     for left in range(size, 0, -step):
@@ -177,7 +177,7 @@ def _base64(reader: _Reader, size: int) -> Slices:
 
 
 def _end_of_whole_fields(data: bytes) -> int:
-    """Return where the last field ends that is complete. Hot: one round a key of a large answer."""
+    """Return the end offset of the last complete field. Hot path: one iteration per key of a large response."""
     size = len(data)
     start = end = 0
     try:
@@ -192,23 +192,23 @@ def _end_of_whole_fields(data: bytes) -> int:
                 length, end = _varint_at(data, start + 1)
                 end += length
     except IndexError:
-        pass  # the data ends before this field's length does
+        pass  # the data ends inside this field's length prefix
     return start
 
 
 def _field_at(data: bytes, position: int) -> tuple[int, int, int]:
-    """Return a field's number, and where its content starts and ends."""
+    """Return a field's number and the start and end offsets of its content."""
     tag, position = _varint_at(data, position)
     value, behind = _varint_at(data, position)
     if tag & 7 == _LENGTH_DELIMITED:
         return tag >> 3, behind, behind + value
     if tag & 7 == _VARINT:
         return tag >> 3, position, behind
-    raise DecodeError(f"a field of wire type {tag & 7}")
+    raise DecodeError(f"unexpected wire type {tag & 7}")
 
 
 def _varint_at(data: bytes, position: int) -> tuple[int, int]:
-    """Return a varint's value and where it ends."""
+    """Return a varint's value and end offset."""
     value = shift = 0
     while (byte := data[position]) >= 0x80:
         value |= (byte & 0x7F) << shift

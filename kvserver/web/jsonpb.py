@@ -1,12 +1,11 @@
-"""Protocol messages as JSON, the way the gateway of etcd writes and reads them.
+"""Converts protobuf messages to and from JSON, compatibly with etcd's gateway.
 
-Out: snake_case names in field order, 64-bit integers as strings, bytes as base64, enums by name, zero fields left out.
-In: snake or camel case, numbers or strings for 64-bit integers, enums by name or number, null for nothing, unknown
-fields ignored; what 3.5 or 3.7 accepts is accepted. The texts of refusals are those of Go's JSON library, as in 3.5.
+Output: snake_case names in field order, 64-bit integers as strings, bytes as base64, enums by name, zero values
+omitted. Input: snake or camel case, numbers or strings for 64-bit integers, enums by name or number, null as unset,
+unknown fields ignored. Anything that 3.5 or 3.7 accepts is accepted. Error messages are Go's, as in 3.5.
 
-Both directions are compiled once a message type from its descriptor into flat tables, because protobuf's own
-``json_format`` costs more than the rest of a request. Hot: one :class:`Codec` call each way a request of the gateway
-(benchmark ``gateway``).
+Both directions are compiled into flat tables once per message type, because protobuf's ``json_format`` costs more than
+the rest of a request. Hot path: one :class:`Codec` call each way per gateway request (benchmark ``gateway``).
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import ResponseHeader
 from kvserver.web.gojson import JsonError, Splitter, first_value, quote_char
 
-# Values of any field pass through these tables; Any keeps them free of casts, which cost as much as the work itself.
+# These tables handle values of any field type; Any avoids casts, which would cost as much as the work itself.
 Emit = Callable[[Any], bytes]
 Read = Callable[[Any], Any]
 
@@ -48,7 +47,7 @@ _INT_TYPES = {
 
 
 def quote(text: str) -> bytes:
-    """Write a JSON string as Go does, with the characters escaped that matter to HTML."""
+    """Encode a JSON string as Go does, escaping HTML-sensitive characters."""
     return orjson.dumps(text).decode().translate(_HTML).encode()
 
 
@@ -81,7 +80,7 @@ def _list_emitter(emit: Emit) -> Emit:
 
 
 def _emit_key_value(kv: Any) -> bytes:
-    """Write a stored key in one step. Hot: large answers are little else."""
+    """Encode a KeyValue in one step. Hot path: large responses consist of little else."""
     key, created, modified, version = kv.key, kv.create_revision, kv.mod_revision, kv.version
     if not (key and created and modified and version):
         return codec_of(KeyValue.DESCRIPTOR).emit(kv)
@@ -132,7 +131,7 @@ def _mismatch(value: object, go_type: str) -> JsonError:
 
 
 def _base64_fault(data: bytes) -> int:
-    """Find where Go's decoder stops at text that is not base64."""
+    """Return the offset at which Go's decoder reports invalid base64."""
     end = len(data)
     position = 0
     while True:
@@ -162,7 +161,7 @@ def _base64_fault(data: bytes) -> int:
 
 def _read_bytes(value: Any) -> Any:
     if not isinstance(value, str):
-        if isinstance(value, list):  # Go's decoder takes a list of numbers for bytes, too
+        if isinstance(value, list):  # Go's decoder also accepts a list of numbers as bytes
             return bytes(map(_read_byte, value))
         raise _mismatch(value, "[]uint8")
     data = value.encode("utf-8", "surrogatepass")
@@ -204,11 +203,11 @@ def _read_text(value: Any) -> Any:
 
 
 class _Literal(str):
-    """A number as it was written, where that matters for the text of a refusal."""
+    """A number's source text, kept for error messages."""
 
 
 class _NumberError(Exception):
-    """A number does not fit its field, and only the literal can say so in Go's words."""
+    """A number does not fit its field; producing Go's error message requires the original literal."""
 
 
 _LITERAL = JSONDecoder(parse_float=_Literal, parse_int=lambda text: int(text) if len(text) < 20 else _Literal(text))
@@ -219,10 +218,10 @@ def _integer_reader(go_type: str, low: int, high: int) -> Read:
         return JsonError(f"json: cannot unmarshal number {literal} into Go value of type {go_type}")
 
     def whole(literal: str) -> int:
-        """Return an integer that is written with a fraction or an exponent, such as ``1e3``."""
+        """Parse an integer written with a fraction or an exponent, such as ``1e3``."""
         try:
             number = Decimal(literal)
-        except ArithmeticError:  # an exponent beyond all bounds
+        except ArithmeticError:  # the exponent is out of range
             raise refuse(literal) from None
         if not low <= number <= high or number != number.to_integral_value():
             raise refuse(literal)
@@ -252,7 +251,7 @@ def _integer_reader(go_type: str, low: int, high: int) -> Read:
 
 
 def _refuse_integer_text(text: str, go_type: str) -> None:
-    """Raise for the content of a string that should hold an integer, unless it is a number of another form."""
+    """Raise Go's error for a string that should hold an integer, unless it is a number in another notation."""
     if not text:
         raise JsonError("unexpected end of JSON input")
     number = _NUMBER.match(text)
@@ -315,9 +314,9 @@ def _field_reader(field: FieldDescriptor) -> Read:
 
 
 class Codec:
-    """The compiled conversions of one message type; get it from :func:`codec_of`.
+    """The compiled JSON conversions for one message type; see :func:`codec_of`.
 
-    The tables are filled at the first use, since message types may contain themselves (txns do).
+    The tables are built on first use, since message types can be recursive (txns are).
     """
 
     __slots__ = ("_emitters", "_has_header", "_numbers", "_readers", "_value_emitters", "descriptor", "message_class")
@@ -347,7 +346,7 @@ class Codec:
         return self._emitters
 
     def emit(self, message: Any) -> bytes:
-        """Write a message as a JSON object."""
+        """Encode a message as a JSON object."""
         return b"{" + b",".join(self._parts(message)) + b"}"
 
     def _parts(self, message: Any) -> list[bytes]:
@@ -380,15 +379,15 @@ class Codec:
             found = readers.get(key)
             if found is not None and item is not None:
                 arguments[found[0]] = found[1](item)
-        if self._numbers and len(arguments) > 1:  # of several members of a oneof the highest number wins, as in Go
+        if self._numbers and len(arguments) > 1:  # as in Go, the oneof member with the highest field number wins
             arguments = dict(sorted(arguments.items(), key=lambda item: self._numbers.get(item[0], 0)))
         try:
             return self.message_class(**arguments)
-        except ValueError as error:  # text that is not Unicode
+        except ValueError as error:  # invalid Unicode
             raise JsonError(str(error)) from None
 
     def to_json(self, message: bytes) -> bytes:
-        """Write a serialized message as JSON."""
+        """Encode a serialized message as JSON."""
         if self._has_header and message[:1] == b"\n" and message[1] < 0x80:
             end = 2 + message[1]
             header = _header_json(message[2:end])
@@ -399,7 +398,7 @@ class Codec:
         return self.emit(self.message_class.FromString(message))
 
     def values(self, message: bytes) -> Iterator[tuple[str, bytes]]:
-        """Return name and JSON of each field that a serialized message has; of a list, what is between its brackets."""
+        """Yield the name and JSON of each field in a serialized message; lists come without their brackets."""
         if self._emitters is None:
             self._compile()
         for field, value in self.message_class.FromString(message).ListFields():
@@ -407,10 +406,10 @@ class Codec:
             yield field.name, b",".join(map(emit, value)) if field.is_repeated else emit(value)
 
     def from_json(self, body: bytes) -> bytes:
-        """Read the first JSON value of a body as a serialized message; an empty body is an empty message.
+        """Convert a body's first JSON value to a serialized message; an empty body gives an empty message.
 
         Raises:
-            JsonError: the body is not JSON, or does not fit the message.
+            JsonError: the body is not JSON, or does not match the message type.
         """
         try:
             value = orjson.loads(body)
@@ -425,13 +424,13 @@ class Codec:
     def _serialized(self, value: object) -> bytes:
         try:
             return self.read(value).SerializeToString()
-        except (DecodeError, RecursionError):  # as Python's protobuf reports a message nested more than 100 deep
+        except (DecodeError, RecursionError):  # how Python's protobuf reports nesting deeper than 100
             raise JsonError("exceeded max depth: a message may be nested 100 deep, a txn 49") from None
 
 
 @lru_cache(maxsize=4)
 def _header_json(header: bytes) -> bytes:
-    """Write a response header; reads repeat the last one."""
+    """Encode a response header. Cached, because reads repeat the previous header."""
     return codec_of(ResponseHeader.DESCRIPTOR).emit(ResponseHeader.FromString(header))
 
 
@@ -439,7 +438,7 @@ _CODECS: dict[str, Codec] = {}
 
 
 def codec_of(descriptor: Descriptor) -> Codec:
-    """Return the codec of a message type; one a type."""
+    """Return the shared codec for a message type."""
     codec = _CODECS.get(descriptor.full_name)
     if codec is None:
         codec = _CODECS[descriptor.full_name] = Codec(descriptor)

@@ -1,17 +1,16 @@
-"""One port, two protocols: accepts connections, looks at their first bytes, hands them to gRPC or HTTP.
+"""Multiplexes gRPC and HTTP on one port: accepts connections, detects the protocol, and hands them over.
 
-The bytes are peeked (``MSG_PEEK``), so whoever gets the socket reads everything from the start. States of an accepted
-connection: *waiting* for bytes (a reader callback on the loop, a deadline) -> *undecided* when too few have come (asked
-again after a growing pause, since a peeked socket stays readable) -> handed over, or closed: garbage, silence until the
-deadline, end of file.
+The first bytes are peeked (``MSG_PEEK``), so the next owner reads the stream from the start. States of an accepted
+connection: *waiting* for bytes (a reader callback and a deadline) -> *undecided* if too few have arrived (polled with
+backoff, since a peeked socket stays readable) -> handed over, or closed on garbage, timeout or EOF.
 
-A connection to an ``https`` URL goes to ``handshakes`` at once, and comes back to be handed over. Where an ``http`` URL
-names the same port, it goes there when its first byte is that of TLS. The peer port always looks first: machines that
-join by a token have a handshake of their own.
+A connection to an ``https`` URL goes straight to ``handshakes`` and returns for the handover. If an ``http`` URL shares
+the port, it goes there only when its first byte indicates TLS. The peer port always peeks first, because machines that
+join with a token use their own handshake.
 
-Accepting never waits for any connection, and takes a bounded number at one go. It pauses when descriptors run out.
+Accepting never blocks on a connection and works in bounded batches. It pauses when file descriptors run out.
 
-Not here: what the protocols do with their sockets, and the deadlines of the handed-over ones.
+Not here: the protocols themselves, and timeouts after the handover.
 """
 
 from __future__ import annotations
@@ -40,20 +39,20 @@ _RETRY_SECONDS_MIN, _RETRY_SECONDS_MAX = 0.005, 1.0
 _BACKLOG = 4096
 SWEEP_SECONDS = 1.0
 _WILDCARDS = frozenset(("0.0.0.0", "::"))
-"""Hosts that mean every address of the machine: of both families, whichever is written, as Go listens."""
+"""Wildcard hosts. As in Go, either one listens on both IPv4 and IPv6."""
 _NO_IPV6 = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
 _NO_RESOURCES = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 
 Handover = Callable[[socket.socket, str], None]
-"""Takes a connected non-blocking socket and the peer's name."""
+"""Receives a connected, non-blocking socket and the peer's address."""
 
 
 class ListenError(StartupError):
-    """A listen URL cannot be bound; names it and says what to do."""
+    """A listen URL cannot be bound; the message names the URL and the fix."""
 
 
 class _Waiting:
-    """An accepted connection that has not shown its protocol."""
+    """An accepted connection whose protocol is not known yet."""
 
     __slots__ = ("deadline", "handshakes", "is_plain", "pause_seconds", "peer", "sock", "timer")
 
@@ -61,7 +60,7 @@ class _Waiting:
         self, sock: socket.socket, peer: str, deadline: float, handshakes: Handshakes | None, is_plain: bool
     ) -> None:
         self.is_plain = is_plain
-        self.handshakes = handshakes  # where its port is an encrypted one too
+        self.handshakes = handshakes  # set if its port also serves TLS
         self.sock = sock
         self.peer = peer
         self.deadline = deadline
@@ -70,18 +69,18 @@ class _Waiting:
 
 
 class Listener:
-    """Listens on the URLs of one list.
+    """Listens on the URLs of one flag.
 
     Args:
-        flag: the flag the URLs come from, for messages.
-        urls: where to listen.
-        grpc: takes HTTP/2 connections, whatever they carry; None: there is no gRPC here.
-        http: takes HTTP/1.1 connections; None: there is no HTTP here.
-        join: takes connections of machines with a join token; if it is the only taker, others are closed silently.
-        credentials: for the encrypted ones among the URLs; both kinds may stand side by side, on one port too.
-        open_connections: how many connections were handed over and are still open.
-        connections_max: accept no more than this many.
-        reuse_port: set SO_REUSEPORT.
+        flag: the flag that the URLs come from, for messages.
+        urls: the URLs to listen on.
+        grpc: receives all HTTP/2 connections; None disables gRPC.
+        http: receives HTTP/1.1 connections; None disables HTTP.
+        join: receives connections from machines with a join token; if it is the only handler, others close silently.
+        credentials: for the TLS URLs; TLS and plaintext URLs can be mixed, even on one port.
+        open_connections: returns the number of handed-over connections that are still open.
+        connections_max: the connection limit.
+        reuse_port: whether to set SO_REUSEPORT.
     """
 
     def __init__(
@@ -120,16 +119,16 @@ class Listener:
         self._log_second = 0
         self._logged = 0
         self.urls: tuple[str, ...] = ()
-        """The URLs as bound: a port 0 is replaced by the real one."""
+        """The bound URLs, with port 0 replaced by the actual port."""
         self.refused_total = 0
         """Connections closed because they spoke none of the protocols."""
         self._loop = asyncio.get_running_loop()
 
     def bind(self) -> None:
-        """Bind all URLs, without accepting yet.
+        """Bind all URLs without accepting connections yet.
 
         Raises:
-            ListenError: one cannot be bound; none is then.
+            ListenError: a URL cannot be bound; none stays bound.
         """
         urls = []
         bound: dict[tuple[str, int, str], socket.socket] = {}
@@ -139,7 +138,7 @@ class Listener:
                 if address.host == "localhost":
                     address = address._replace(host="127.0.0.1")
                 place = (address.host, address.port, address.path)
-                sock = bound.get(place) if address.port or address.path else None  # each port 0 is another port
+                sock = bound.get(place) if address.port or address.path else None  # each port 0 is a distinct port
                 if sock is None:
                     sock = bound[place] = (self._bind_unix if address.path else self._bind_tcp)(url, address)
                 (self._secure if address.secure else self._plain).add(sock)
@@ -158,7 +157,7 @@ class Listener:
         return len(self._waiting) + len(self._dismissed) + len(self._handshakes or ())
 
     def start(self) -> None:
-        """Begin to accept."""
+        """Start accepting connections."""
         self._is_started = True
         if self._credentials is not None and self._credentials.settings.crl_file:
             self._revoking = begin_duty(self._credentials.watch_revocations(), "closes revoked connections")
@@ -166,7 +165,7 @@ class Listener:
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
     def drain(self) -> None:
-        """Stop listening; clients that are connected already, accepted or not, are still handed over."""
+        """Stop listening. Established connections, including those in the backlog, are still handed over."""
         for sock in self._sockets:
             if self._is_started and sock not in self._paused:
                 self._accept(sock, _BACKLOG)
@@ -184,7 +183,7 @@ class Listener:
         self._paused.clear()
 
     def close(self) -> None:
-        """Stop listening, and close the connections that have not shown their protocol."""
+        """Stop listening, and close the connections whose protocol is not known yet."""
         self._stop_listening()
         if self._handshakes is not None:
             self._handshakes.close()
@@ -212,7 +211,7 @@ class Listener:
             try:
                 return self._bind_host(url, "::", address.port, both_families=True)
             except ListenError as error:
-                # A machine may know IPv6 and have no address of it.
+                # A machine may support IPv6 but have no IPv6 address.
                 if host == "::" or not isinstance(error.__cause__, OSError) or error.__cause__.errno not in _NO_IPV6:
                     raise
         return self._bind_host(url, host, address.port)
@@ -259,9 +258,9 @@ class Listener:
     def _error(self, url: str, where: str, error: OSError) -> ListenError:
         reason = (error.strerror or str(error)).lower()
         advice = {
-            errno.EADDRINUSE: "another process listens there; stop it or choose another port",
+            errno.EADDRINUSE: "another process is listening there; stop it or choose another port",
             errno.EADDRNOTAVAIL: "this machine has no such address",
-            errno.EACCES: "ports below 1024 and foreign directories need more rights",
+            errno.EACCES: "ports below 1024 and other users' directories need more privileges",
         }.get(error.errno or 0, "")
         return ListenError(f"--{self._flag}={url}: listen {where}: bind: {reason}" + (f" ({advice})" if advice else ""))
 
@@ -271,7 +270,7 @@ class Listener:
         handshakes = self._handshakes if listening in self._secure else None
         for _ in range(count_max or (limits.ACCEPT_BATCH if handshakes is None else limits.ACCEPT_BATCH_TLS)):
             if self._open_connections() + self.pending_count >= self._connections_max:
-                self._pause(listening, f"{self._connections_max} connections are open, the most that are allowed")
+                self._pause(listening, f"reached the limit of {self._connections_max} open connections")
                 return
             try:
                 sock, address = listening.accept()
@@ -300,9 +299,9 @@ class Listener:
                     self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
 
     def _pause(self, listening: socket.socket, reason: str) -> None:
-        """Stop accepting for a moment."""
+        """Stop accepting briefly."""
         self._loop.remove_reader(listening.fileno())
-        log.warning("accepting pauses: %s", reason)
+        log.warning("temporarily not accepting connections: %s", reason)
 
         def resume() -> None:
             del self._paused[listening]
@@ -311,21 +310,21 @@ class Listener:
         self._paused[listening] = self._loop.call_later(limits.ACCEPT_PAUSE_SECONDS, resume)
 
     def _sweep(self) -> None:
-        """Close what stayed silent. One timer for all, since nearly every connection speaks at once."""
+        """Close connections that timed out. One timer serves all, since nearly every client sends immediately."""
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep) if self._waiting else None
         now = time.monotonic()
         for waiting in [one for one in self._waiting if one.deadline <= now]:
-            self._note(waiting.peer, "sent too little to tell its protocol in time", _peek(waiting.sock) or b"")
+            self._note(waiting.peer, "timed out before its protocol could be detected", _peek(waiting.sock) or b"")
             self._end(waiting)
 
-    # -- looking ------------------------------------------------------------------------------------------------------
+    # -- protocol detection -------------------------------------------------------------------------------------------
 
     def _readable(self, waiting: _Waiting) -> None:
         self._loop.remove_reader(waiting.sock.fileno())
         if self._look(waiting):
             self._waiting.discard(waiting)
         else:
-            # A peeked socket stays readable: ask again in a while instead of spinning.
+            # A peeked socket stays readable, so poll with backoff instead of spinning.
             waiting.timer = self._loop.call_later(waiting.pause_seconds, self._retry, waiting)
             waiting.pause_seconds = min(2 * waiting.pause_seconds, _RETRY_SECONDS_MAX)
 
@@ -334,7 +333,7 @@ class Listener:
         self._readable(waiting)
 
     def _look(self, waiting: _Waiting) -> bool:
-        """Hand over or close the connection if its first bytes say what it is."""
+        """Hand over or close the connection if its protocol can be detected; return whether that happened."""
         sock = waiting.sock
         try:
             first = _peek(sock)
@@ -352,13 +351,13 @@ class Listener:
         if protocol is None:
             if waiting.pause_seconds == _RETRY_SECONDS_MIN or not _is_ended(sock, len(first)):
                 return False
-            self._note(waiting.peer, "ended after too little to tell its protocol", first)
+            self._note(waiting.peer, "disconnected before its protocol could be detected", first)
             _close(sock)
             return True
         if protocol == Protocol.JOIN and self._join is not None:
             self._join(sock, waiting.peer)
         elif self._grpc is None and self._http is None:
-            _close(sock)  # members dial a machine that is none yet
+            _close(sock)  # peers are dialing a machine that is not a member yet
         elif waiting.handshakes is not None and (protocol == Protocol.TLS or not waiting.is_plain):
             waiting.handshakes.begin(sock, waiting.peer)
         elif protocol == Protocol.TLS:
@@ -390,7 +389,7 @@ class Listener:
         _close(waiting.sock)
 
     def _note(self, peer: str, reason: str, first: bytes) -> None:
-        """Log a refused connection, but not more lines a second than a disk can take."""
+        """Log a rejected connection, rate-limited to protect the disk."""
         self.refused_total += 1
         second = int(time.monotonic())
         if second != self._log_second:
@@ -405,7 +404,7 @@ class Listener:
 
 
 def _peek(sock: socket.socket) -> bytes | None:
-    """Return the first bytes and leave them unread; None if none came yet, empty at the end of the stream."""
+    """Peek at the first bytes; return None if none have arrived, or empty bytes at EOF."""
     try:
         return sock.recv(PEEK_BYTES, socket.MSG_PEEK)
     except (BlockingIOError, InterruptedError):
@@ -413,7 +412,7 @@ def _peek(sock: socket.socket) -> bytes | None:
 
 
 def _close(sock: socket.socket) -> None:
-    """Close a connection, having read what is there: unread bytes would turn the close into a reset."""
+    """Drain and close a connection: unread bytes would turn the close into a reset."""
     try:
         sock.recv(65_536)
     except OSError:
@@ -422,16 +421,16 @@ def _close(sock: socket.socket) -> None:
 
 
 def _is_ended(sock: socket.socket, size: int) -> bool:
-    """Return whether the peer has finished sending, though bytes are left to read."""
+    """Return whether the peer has closed its side, even though unread bytes remain."""
     try:
         state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
     except (OSError, AttributeError):
-        return False  # not TCP, or not Linux: the deadline decides
+        return False  # not TCP, or not Linux: rely on the deadline
     return state != 1  # TCP_ESTABLISHED
 
 
 def _is_dead_socket(path: str) -> bool:
-    """Return whether a path is a socket that nobody listens on, left by a process that was killed."""
+    """Return whether a path is a stale Unix socket, left by a killed process."""
     try:
         if not stat.S_ISSOCK(os.stat(path).st_mode):
             return False

@@ -1,4 +1,4 @@
-"""Which protocol a connection's first bytes announce, and the answer to those who speak the wrong one."""
+"""Protocol detection from a connection's first bytes, and the response to clients that use the wrong protocol."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ _HTTP_FIRSTS = tuple(
     for method in (b"GET", b"POST", b"PUT", b"HEAD", b"DELETE", b"OPTIONS", b"PATCH", b"TRACE", b"CONNECT")
 )
 JOIN_GREETING = b"KVSERVER-JOIN/1\n"
-"""What a machine with a join token begins with on the peer port; see ``cluster.channel``."""
+"""The first bytes that a joining machine sends to the peer port; see ``cluster.bootstrap.join_channel``."""
 PEEK_BYTES = 24
-"""Enough to tell any of the protocols."""
+"""Enough bytes to identify any of the protocols."""
 
 PLAIN_PORT = "this port is not encrypted: use http:// in its endpoint"
 ENCRYPTED_PORT = "this port is encrypted: use https:// in its endpoint"
 
 
 class Protocol:
-    """The protocol that a connection's first bytes announce."""
+    """The protocols that can be detected from a connection's first bytes."""
 
     GRPC = "grpc"
     HTTP = "http"
@@ -27,7 +27,7 @@ class Protocol:
 
 
 def recognise(first: bytes) -> str | None:
-    """Return the protocol, found in a connection's first bytes; None while they are too few.
+    r"""Detect the protocol from a connection's first bytes; return None if more are needed.
 
     >>> recognise(b"PRI * HTTP/2.0\\r\\n\\r\\nSM"), recognise(b"POST /v3"), recognise(b"P")
     ('grpc', 'http', None)
@@ -46,10 +46,10 @@ def recognise(first: bytes) -> str | None:
 
 
 def explanation(text: str) -> bytes:
-    """Return an answer that clients of the wrong kind know for what it is.
+    """Return an HTTP 400 response, which clients of the wrong protocol can diagnose.
 
-    Those of TLS say that the server answers in HTTP, or speaks the wrong version. Those of gRPC say that it speaks
-    HTTP/1.1, and wait before they come again, which a GOAWAY with the same text would not make them do.
+    TLS clients report an HTTP response or a wrong version. gRPC clients report an HTTP/1.1 server and back off before
+    reconnecting, which they would not do after a GOAWAY with the same text.
     """
     return (
         "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n"

@@ -1,8 +1,8 @@
-"""Which request goes where: host check, CORS, pages, gateway, and the refusals, in etcd's order.
+"""Request routing, in etcd's order: host check, CORS, status pages, gateway, errors.
 
-A :class:`Site` finds the :class:`~kvserver.web.exchange.Target` for a request's head. Targets hold no request's state,
-so they are remembered with the head. There are two sites: the client port's, and the one of ``--listen-metrics-urls``,
-which has health and metrics only.
+A :class:`Site` finds the :class:`~kvserver.web.exchange.Target` for a request head. Targets hold no per-request state,
+so they are cached with the head. There are two kinds of site: the client port's, and that of ``--listen-metrics-urls``,
+which serves only health and metrics.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ To fix this, choose one of the following options:
 This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-2018-5702).
 """
 
-_FOREIGN_PAGE = "kvserver: pages of {} may not make calls here; if they should, add that origin to --cors"
+_FOREIGN_PAGE = "kvserver: cross-origin requests from {} are not allowed; to allow them, add the origin to --cors"
 
 _CERTIFICATE_WITH_NAME = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected"
@@ -50,7 +50,7 @@ _CERTIFICATE_WITH_NAME = (
 
 
 class PageTarget:
-    """A page, or a refusal. The request's body is not used."""
+    """A page or an error response. The request body is ignored."""
 
     __slots__ = ("_page",)
 
@@ -60,16 +60,16 @@ class PageTarget:
         self._page = page
 
     def open_stream(self, exchange: StreamingExchange) -> StreamCall:
-        """Never called: pages are no streams."""
+        """Never called: pages do not stream."""
         raise NotImplementedError
 
     def run(self, exchange: Exchange, body: bytes) -> None:
-        """Answer with the page."""
+        """Respond with the page."""
         self._page(exchange)
 
 
 class RpcTarget:
-    """An RPC of the gateway with the caller's metadata."""
+    """A gateway RPC with the caller's metadata."""
 
     __slots__ = ("_head", "_message_bytes_max", "_rpc", "is_stream")
 
@@ -80,7 +80,7 @@ class RpcTarget:
         self.is_stream = rpc.takes_stream or rpc.answers_stream or isinstance(rpc.handler, StreamMethod)
 
     def open_stream(self, exchange: StreamingExchange) -> StreamCall:
-        """Begin the streaming call."""
+        """Start the streaming call."""
         return StreamCall(exchange, self._rpc, self._head, self._message_bytes_max)
 
     def run(self, exchange: Exchange, body: bytes) -> None:
@@ -90,12 +90,12 @@ class RpcTarget:
 
 
 def refusal(status: int, text: str, headers: bytes = b"") -> Target:
-    """Return a target that refuses."""
+    """Return a target that responds with a plain-text error."""
     return PageTarget(lambda exchange: exchange.send_text(status, text, headers))
 
 
 def _gateway_refusal(code: int, message: str) -> Target:
-    """Return a target that refuses as an RPC does."""
+    """Return a target that responds with an RPC error."""
     body = error_body(code, message)
     return PageTarget(lambda exchange: exchange.send_json(HTTP_STATUS[code], body))
 
@@ -114,15 +114,15 @@ def _get_only(page: Page) -> Page:
 
 
 class Site:
-    """What one port serves over HTTP.
+    """Routes the HTTP requests of one port.
 
     Args:
-        pages: the pages.
-        methods: the gRPC methods table, for the gateway.
-        max_request_bytes: as configured; messages may exceed it by a fixed overhead, as on gRPC.
-        cors: origins whose pages may make calls; ``*`` is every one.
-        host_whitelist: allowed host names; ``*`` is every one.
-        metrics_only: serve health and metrics only.
+        pages: the status pages.
+        methods: the gRPC method table, for the gateway.
+        max_request_bytes: the configured limit; as with gRPC, messages may exceed it by a fixed overhead.
+        cors: the allowed origins; ``*`` allows any.
+        host_whitelist: the allowed host names; ``*`` allows any.
+        metrics_only: serve only health and metrics.
     """
 
     def __init__(
@@ -152,14 +152,14 @@ class Site:
             self._pages["/v2/members"] = _get_only(pages.members)
 
     def target_of(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
-        """Return where a request goes, from memory if a request with the same head came before."""
+        """Return a request's target, cached per distinct head."""
         target = headers.target
         if target is None:
             target = headers.target = self._target(start_line, headers)
         return target
 
     def _target(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
-        """Work out where a request goes, and note in its headers what every answer to it carries."""
+        """Route a request, and store the Connection and CORS response headers on ``headers``."""
         self._note_connection(start_line, headers)
         host = headers.get("Host")
         if host is None and start_line.version == "HTTP/1.1":
@@ -188,24 +188,24 @@ class Site:
         return refusal(404, "404 page not found")
 
     def target_with_certificate(self, start_line: RequestStartLine, target: Target) -> Target:
-        """Return where a request goes instead of ``target`` if its client's certificate names a user.
+        """Return the target to use instead of ``target`` when the client certificate names a user.
 
-        While authentication is enabled the gateway refuses such a client, as etcd's does: the name would count for gRPC
-        and for nothing here.
+        Like etcd's, the gateway rejects such a client while authentication is enabled, because the name applies to gRPC
+        but would be ignored here.
         """
         if start_line.path.startswith(PREFIXES) and not self._metrics_only and self._content.users_enabled:
             return _NAMED
         return target
 
     def refuse_body(self, exchange: Exchange, size: int) -> None:
-        """Refuse a body above the limit, as the gateway does a message above it."""
+        """Reject an oversized body with the gateway's error for an oversized message."""
         text = f"grpc: received message larger than max ({size} vs. {self._message_bytes_max})"
         exchange.send_json(429, error_body(Code.RESOURCE_EXHAUSTED, text))
 
     def _rpc_target(self, path: str, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
         origin = headers.get("Origin")
         if origin is not None and not self._is_allowed(origin, headers.get("Host") or ""):
-            # Browsers hide the answer from such a page, but would have the call made.
+            # Browsers hide the response from such an origin, but the call would still be executed.
             return _gateway_refusal(Code.PERMISSION_DENIED, _FOREIGN_PAGE.format(origin))
         rpc = self._routes.get(path)
         if rpc is None:
@@ -219,7 +219,7 @@ class Site:
         return RpcTarget(rpc, head, self._message_bytes_max)
 
     def _is_allowed(self, origin: str, host: str) -> bool:
-        """Return whether a page may make calls: one of an allowed origin, or of this server itself."""
+        """Return whether an origin may make calls: it is in the CORS list, or is this server itself."""
         return self._any_origin or origin in self._origins or origin.lower().partition(":")[2] == f"//{host.lower()}"
 
     def _note_origin(self, headers: ParsedHeaders) -> None:

@@ -1,11 +1,11 @@
-"""The client's side of a member: its ports, with gRPC and HTTP on each.
+"""A member's client-facing server: its ports, each with gRPC and HTTP.
 
     web = WebServer(config, node, methods=methods, grpc_server=grpc_server, metrics=metrics)
     web.start()
     print(web.client_urls)
     await web.stop(grace_seconds)
 
-This puts listener, site and connections together; what they do stands in their own modules.
+This module only assembles the listeners, sites and connections.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _CODE_NAMES = tuple(
 
 
 def connections_max() -> int:
-    """Return how many client connections the process has descriptors for."""
+    """Return the number of client connections that the file descriptor limit allows."""
     if sys.platform == "win32":
         return limits.WINDOWS_SOCKETS_MAX - limits.DESCRIPTORS_RESERVED
     import resource
@@ -61,11 +61,11 @@ class WebServer:
     """Listens on a member's client and metrics URLs.
 
     Args:
-        config: URLs, CORS, host whitelist, request size.
+        config: supplies the URLs, CORS origins, host whitelist and request size limit.
         node: the member.
-        methods: the gRPC methods table; the JSON gateway calls the same handlers.
-        grpc_server: gets the HTTP/2 connections.
-        metrics: what ``/metrics`` shows; sources for what is counted here are added.
+        methods: the gRPC method table; the JSON gateway calls the same handlers.
+        grpc_server: serves the HTTP/2 connections.
+        metrics: the registry behind ``/metrics``; this server adds its own sources.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class WebServer:
                 host_whitelist=host_whitelist,
             )
 
-        # Encrypted requests may name any host: who leads a foreign name here (DNS rebinding) has no certificate for it.
+        # TLS requests may name any host: a DNS rebinding attacker's name does not match this server's certificate.
         plain, encrypted = site(config.host_whitelist), site(("*",))
         self._plain_http, self._plain_http2 = HttpConnections(plain), Http2Requests(plain)
         self._encrypted_http, self._encrypted_http2 = HttpConnections(encrypted), Http2Requests(encrypted)
@@ -117,7 +117,7 @@ class WebServer:
                 reuse_port=config.socket_reuse_port,
             )
 
-        # HTTP/2 comes first: proxies offer both protocols, and send gRPC by the one that is chosen.
+        # Prefer HTTP/2: proxies offer both protocols and send gRPC over the negotiated one.
         if self._is_grpc_only:
             clients = listener("listen-client-urls", config.listen_client_urls, self._serve_http2, None, ("h2",))
         else:
@@ -136,21 +136,21 @@ class WebServer:
 
     @property
     def client_urls(self) -> tuple[str, ...]:
-        """The client URLs as bound: a port 0 is replaced by the real one."""
+        """The bound client URLs, with port 0 replaced by the actual port."""
         return self._client_listener.urls
 
     @property
     def http_urls(self) -> tuple[str, ...]:
-        """The URLs of ``--listen-client-http-urls`` as bound."""
+        """The bound URLs of ``--listen-client-http-urls``."""
         return self._http_listener.urls
 
     @property
     def metrics_urls(self) -> tuple[str, ...]:
-        """The metrics URLs as bound."""
+        """The bound metrics URLs."""
         return self._metrics_listener.urls
 
     def bind(self) -> None:
-        """Take the ports, so that a port in use is known before anything else starts; connections wait meanwhile.
+        """Bind the ports early, so that a conflict is detected before anything else starts. Connections queue.
 
         Raises:
             ListenError: a URL cannot be bound.
@@ -163,7 +163,7 @@ class WebServer:
             raise
 
     def start(self) -> None:
-        """Begin to accept connections; binds first if that was not done."""
+        """Start accepting connections, binding first if necessary."""
         if not self._client_listener.urls:
             self.bind()
         for listener in self._listeners:
@@ -179,16 +179,16 @@ class WebServer:
             listener.close()
 
     def abort(self) -> None:
-        """Stop accepting and drop all connections at once."""
+        """Stop accepting and abort all connections immediately."""
         self._close_listeners()
         self._grpc_server.abort("the server failed")
         for connections in self._all_http:
             connections.abort()
 
     async def drain(self, grace_seconds: float) -> None:
-        """Stop accepting, tell clients to leave, and serve them until they have left, for ``grace_seconds`` at most.
+        """Stop accepting, ask clients to disconnect, and serve them until they do, for at most ``grace_seconds``.
 
-        HTTP/2 tells them by GOAWAY. HTTP/1.1 can only tell them in an answer, so idle connections stay for a moment.
+        HTTP/2 clients get a GOAWAY. HTTP/1.1 can signal this only in a response, so idle connections linger briefly.
         """
         began = time.monotonic()
         for connections in self._all_http:
@@ -199,7 +199,7 @@ class WebServer:
         while self._open_connections() or any(listener.pending_count for listener in self._listeners):
             waited = time.monotonic() - began
             for connections in self._all_http:
-                connections.drain()  # an endless call may have begun meanwhile
+                connections.drain()  # a long-lived call may have started meanwhile
             await asyncio.sleep(limits.SHUTDOWN_POLL_SECONDS)
             if waited >= grace_seconds:
                 return
@@ -209,11 +209,11 @@ class WebServer:
                     connections.close_idle()
 
     async def stop(self, grace_seconds: float = 0.0) -> None:
-        """:meth:`drain`, then end the calls that are left with "server stopped", and close everything."""
+        """:meth:`drain`, then fail the remaining calls with "server stopped" and close everything."""
         await self.drain(grace_seconds)
         self._close_listeners()
         await asyncio.gather(self._grpc_server.shutdown(0), *(connections.close() for connections in self._all_http))
-        self._grpc_server.abort("shutdown")  # a connection may still be on its way there
+        self._grpc_server.abort("shutdown")  # a handover may still be in flight
 
     def _open_connections(self) -> int:
         return self._grpc_server.connection_count + self._http_connection_count + len(self._handovers)
@@ -239,7 +239,7 @@ class WebServer:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock)
         except OSError as error:
-            log.info("the HTTP/2 connection of %s failed at once: %s", peer, error)
+            log.info("failed to set up the HTTP/2 connection of %s: %s", peer, error)
             sock.close()
 
     def _samples(self) -> Mapping[str, Value]:

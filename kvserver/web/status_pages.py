@@ -1,9 +1,9 @@
-"""The plain pages of a member: health, version, metrics, members.
+"""A member's status endpoints: health, version, metrics and members.
 
-Each page is a function from an exchange to its answer, written after etcd's: same bodies, same status, same headers.
-``/livez`` and ``/readyz`` are those of etcd 3.7.
+Each page is a function that responds to an exchange with the same body, status and headers as etcd. ``/livez`` and
+``/readyz`` follow etcd 3.7.
 
-Not here: RPCs (``gateway``), which path leads where (``site``).
+Not here: RPCs (``gateway``) and path routing (``routing``).
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ log = logging.getLogger("kvserver.web.pages")
 ALLOW_GET = b"Allow: GET\r\n"
 Query = Mapping[str, list[str]]
 Check = Callable[[], str]
-"""A check of ``/livez`` or ``/readyz``: what is wrong, or nothing."""
+"""A ``/livez`` or ``/readyz`` check: returns the problem, or an empty string."""
 
 
 def query_of(exchange: Exchange) -> Query:
-    """Return the parameters of the request's query."""
+    """Return the request's query parameters."""
     return parse_qs(exchange.start_line.path.partition("?")[2], keep_blank_values=True)
 
 
 class Pages:
-    """The pages of one member.
+    """The status pages of one member.
 
     Args:
         node: the member.
-        metrics: what ``/metrics`` shows.
+        metrics: the registry behind ``/metrics``.
     """
 
     def __init__(self, node: NodeService, metrics: Metrics) -> None:
@@ -71,7 +71,7 @@ class Pages:
         return self._node.users.enabled
 
     def _health_of(self, serializable: bool, exclude: frozenset[str]) -> str:
-        """Return why the member is not healthy, or nothing; counts and logs it."""
+        """Return why the member is unhealthy, or an empty string. Counts the result and logs a failure."""
         healthy, reason = self._node.healthy(serializable, exclude)
         if healthy:
             self._health_success += 1
@@ -81,7 +81,7 @@ class Pages:
         return reason or "unhealthy"
 
     def health(self, exchange: Exchange) -> None:
-        """``/health``: whether this member serves; 503 when not."""
+        """``/health``: 200 if this member is serving, otherwise 503."""
         query = query_of(exchange)
         exclude = frozenset(name for names in query.get("exclude", []) for name in names.split(","))
         reason = self._health_of(query.get("serializable", [""])[0] == "true", exclude)
@@ -108,7 +108,7 @@ class Pages:
         )
 
     def _learner(self) -> str:
-        # Who restarts or drains one ready machine after the other would take a second vote away.
+        # Otherwise a rolling restart or drain, which waits for readiness, would take down a second voter.
         if self._node.is_successor:
             return NO_VOTE_YET
         return "not supported for learner" if self._node.is_learner else ""
@@ -123,7 +123,7 @@ class Pages:
         return "" if healthy else reason or "unhealthy"
 
     def _checks(self, exchange: Exchange, name: str, checks: dict[str, Check]) -> None:
-        """Answer a page of checks: ``/name`` runs those that the query does not exclude, ``/name/check`` one."""
+        """Run health checks: ``/name`` runs all that the query does not exclude, and ``/name/check`` runs one."""
         query = query_of(exchange)
         one = exchange.start_line.path.partition("?")[0].removeprefix("/" + name)
         if one:
@@ -151,12 +151,12 @@ class Pages:
             exchange.send_body(200, FAILURE_TYPE, body.encode())
 
     def version(self, exchange: Exchange) -> None:
-        """``/version``: of the server and of the cluster, and ours."""
+        """``/version``: the etcd server and cluster versions, and kvserver's own."""
         policy = {"spacePolicy": "auto"} if self._node.compacts_under_pressure else {}
         exchange.send_body(200, JSON_TYPE, orjson.dumps(version_page(self._node.cluster_version) | policy))
 
     def metrics(self, exchange: Exchange) -> None:
-        """``/metrics`` in Prometheus's text format. The first scrape waits for a library, and nobody waits for it."""
+        """``/metrics`` in the Prometheus text format. The first scrape imports a library on a worker thread."""
 
         def send(loading: asyncio.Future[None] | None = None) -> None:
             try:
@@ -164,7 +164,7 @@ class Pages:
                     loading.result()
                 body = self._metrics.render()
             except Exception:
-                log.exception("the metrics cannot be told")
+                log.exception("failed to render the metrics")
                 exchange.send_text(500, "Internal Server Error")
             else:
                 exchange.send_body(200, f"Content-Type: {CONTENT_TYPE}\r\n".encode(), body)
@@ -175,9 +175,9 @@ class Pages:
             asyncio.get_running_loop().run_in_executor(None, self._metrics.load).add_done_callback(send)
 
     def members(self, exchange: Exchange) -> None:
-        """``/v2/members``: the members as etcd 2 showed them; old tools discover clusters by it."""
+        """``/v2/members``: the member list in etcd 2's format, which old tools use for discovery."""
         if self.users_enabled:
-            exchange.send_text(401, f"{UserEmptyError.message}; ask /v3/cluster/member/list with a token")
+            exchange.send_text(401, f"{UserEmptyError.message}; use /v3/cluster/member/list with a token")
             return
 
         def done(result: object) -> None:

@@ -1,13 +1,12 @@
-"""HTTP/2 and gRPC, both roles.
+"""HTTP/2 and gRPC, client and server.
 
-* ``frames``, ``faults``, ``limits``, ``messages``, ``headers``: numbers and builders of frames, errors by blame,
-  bounds, gRPC's framing, HPACK.
-* ``machine`` and on it ``server_machine``, ``client_machine``: the protocol without I/O. They import no asyncio, socket
-  or clock.
-* For the server's: ``handlers`` (methods, and what their handlers see of a call), ``routes`` (which methods there are,
-  and their counters), ``request_heads`` (a header block becomes a call's head), ``answering`` with ``answer_blocks``,
-  ``http_call`` (requests that are not gRPC).
-* ``server`` and ``client``: thin asyncio shells; what other packages import.
+* ``frames``, ``errors``, ``limits``, ``messages``, ``headers``: frame constants and builders, local and remote errors,
+limits, gRPC message framing, HPACK.
+* ``http2_connection`` and its subclasses in ``server_connection`` and ``client_connection``: sans-I/O state machines
+that import no asyncio, socket or clock.
+* Server side: ``handlers`` (methods and the handler interfaces), ``routes`` (the method table and its counters),
+``request_headers`` (request parsing), ``responses`` and ``response_encoding``, ``http_call`` (non-gRPC requests).
+* ``server`` and ``client``: the thin asyncio shells that other packages import.
 
-Nothing is re-exported here, so that importing a machine does not import asyncio.
+Nothing is re-exported here, so that importing a state machine does not import asyncio.
 """

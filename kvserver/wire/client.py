@@ -1,8 +1,8 @@
-"""The asyncio shell of the client role.
+"""The gRPC client's asyncio shell.
 
-A :class:`GrpcConnection` is one HTTP/2 connection; balancing, retries and reconnecting are its users' business. A unary
-call is one future: no task, no timer of its own (one timer a connection serves all deadlines). Output of one loop turn
-is written once.
+A :class:`GrpcConnection` is one HTTP/2 connection; load balancing, retries and reconnecting are left to the caller. A
+unary call is a single future with no task or timer of its own: one timer per connection serves all deadlines. Output is
+coalesced into one write per loop iteration.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ __all__ = ["ClientStream", "GrpcConnection", "GrpcError", "UnaryFuture"]
 _log = logging.getLogger(__name__)
 
 CLIENT_MESSAGE_BYTES_MAX = (1 << 31) - 1
-"""Largest answer taken: a range answer may be as large as the store; etcd's own client says the same."""
+"""The largest accepted response, as in etcd's client: a range response can be as large as the store."""
 
 FINISH_SECONDS_MAX = 0.3
-"""How long closing waits for calls that run to their end: enough for a server that answers, little for Ctrl-C."""
+"""How long ``close`` waits for ``runs_to_end`` calls: enough for a healthy server, short enough for Ctrl-C."""
 
 _KEEPALIVE_TIMEOUT_SECONDS = 10.0
 
 
 class UnaryFuture(asyncio.Future[bytes]):
-    """The outcome of a unary call. Cancelling it resets the stream.
+    """The result of a unary call. Cancelling it resets the stream.
 
     Attributes:
-        request: Path and message, where the caller has noted them so that the call can be made elsewhere as well.
-        runs_to_end: Set by a caller whose server must not see this call cancelled. Once it is sent, only its deadline
-            resets the stream; an answer that nobody wants any more is dropped.
+        request: The path and message, if the caller stored them to send the call on another connection as well.
+        runs_to_end: Set if the server must not see this call cancelled. Once it is sent, only its deadline resets the
+            stream, and a response after cancellation is discarded.
     """
 
     __slots__ = ("connection", "deadline", "message", "request", "runs_to_end", "stream_id")
@@ -62,7 +62,7 @@ class UnaryFuture(asyncio.Future[bytes]):
         return True
 
     def answer(self, result: bytes) -> None:
-        """Complete the call with an answer from elsewhere."""
+        """Complete the call with a response from another connection."""
         if not self.done():
             self._give_up()
             self.set_result(result)
@@ -78,9 +78,9 @@ class UnaryFuture(asyncio.Future[bytes]):
 
 
 class ClientStream(CallStream):
-    """A streaming call: ``send`` and ``half_close`` one way, ``recv`` or ``async for`` the other.
+    """A streaming call: write with ``send`` and ``half_close``, read with ``recv`` or ``async for``.
 
-    Received messages wait here, at most about one stream window of them; a reader that stops stops the server.
+    About one stream window of messages is buffered at most, so a slow reader applies backpressure to the server.
     """
 
     __slots__ = ("_drained", "_end_error", "_finished", "_messages", "_unread", "_waiter")
@@ -96,36 +96,36 @@ class ClientStream(CallStream):
 
     @property
     def closed(self) -> bool:
-        """Whether the call has ended; received messages may still be waiting."""
+        """Whether the call has ended; received messages may still be buffered."""
         return self._finished
 
     def send(self, message: bytes) -> None:
-        """Send one message; queued when flow control does not let it go (see :meth:`drain`).
+        """Send one message, or queue it if flow control blocks it (see :meth:`drain`).
 
         Raises:
-            GrpcError: the call has ended with it.
-            UsageError: after ``half_close``.
+            GrpcError: the call has already ended.
+            UsageError: called after ``half_close``.
         """
         if self._finished:
             raise self._end_error or GrpcError(Code.CANCELLED, "the call has ended")
         self.send_framed(frame_message(message))
 
     def half_close(self) -> None:
-        """Send no more."""
+        """Close the sending side."""
         self.end_sending()
 
     async def drain(self) -> None:
-        """Wait until nothing that was sent is queued, or the call has ended."""
+        """Wait until the send queue is empty or the call has ended."""
         while self.buffered_bytes and not self._finished:
             if self._drained is None:
                 self._drained = asyncio.get_running_loop().create_future()
             await asyncio.shield(self._drained)
 
     async def recv(self) -> bytes | None:
-        """Return the next message, or ``None`` after the last when the status is 0.
+        """Return the next message, or ``None`` once the stream has ended with status OK.
 
         Raises:
-            GrpcError: the call ended otherwise; messages that came before are delivered first.
+            GrpcError: the call failed; earlier messages are delivered first.
         """
         while not self._messages:
             if self._finished:
@@ -157,7 +157,7 @@ class ClientStream(CallStream):
         """Reset the call; readers get CANCELLED."""
         self.machine.cancel_stream(self, GrpcError(Code.CANCELLED, "cancelled by the caller"))
 
-    # for the machine
+    # callbacks from the connection
 
     def on_message(self, message: bytes) -> None:
         """Queue a message for the reader."""
@@ -166,18 +166,18 @@ class ClientStream(CallStream):
         self._wake_reader()
 
     def on_end(self, error: GrpcError | None) -> None:
-        """Note the outcome for the reader."""
+        """Record the call's outcome and wake any waiters."""
         self._finished = True
         self._end_error = error
         self._wake_reader()
         self._wake_sender()
 
     def unread_bytes(self) -> int:
-        """Bytes of messages that wait for the reader."""
+        """Return the size of the unread messages in bytes."""
         return self._unread
 
     def after_pump(self) -> None:
-        """Wake the sender when all is sent."""
+        """Wake the sender once the send queue is empty."""
         if not self.buffered_bytes:
             self._wake_sender()
 
@@ -193,7 +193,7 @@ class ClientStream(CallStream):
 
 
 class GrpcConnection(ClientConnection, asyncio.Protocol):
-    """One HTTP/2 connection to a gRPC server. Made by :meth:`connect`; loop thread only."""
+    """An HTTP/2 connection to a gRPC server. Create it with :meth:`connect`. Not thread-safe."""
 
     __slots__ = (
         "_close_callbacks",
@@ -252,22 +252,22 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         limits: WireLimits | None = None,
         socket_file: str = "",
     ) -> GrpcConnection:
-        """Connect and wait for the server's greeting.
+        """Connect and wait for the server's connection preface.
 
         Args:
-            host: name or address.
-            port: port.
-            ssl: TLS context, with ``h2`` as its ALPN protocol.
-            server_name: the name that the server's certificate has to show; ``host`` by default.
-            authority: the ``:authority`` of requests; ``host:port`` by default.
-            timeout_seconds: for all of it.
-            keepalive_seconds: ping a server that is silent for so long while calls are open; at least 5 s for etcd.
-            keepalive_timeout_seconds: how long that ping may stay unanswered.
-            limits: bounds of the connection.
+            host: the host name or address.
+            port: the TCP port.
+            ssl: a TLS context with ``h2`` as its ALPN protocol.
+            server_name: the name that the server's certificate must match; defaults to ``host``.
+            authority: the ``:authority`` of requests; defaults to ``host:port``.
+            timeout_seconds: the total connect timeout.
+            keepalive_seconds: ping after this much silence while calls are open; etcd requires at least 5 s.
+            keepalive_timeout_seconds: how long to wait for the ping's acknowledgement.
+            limits: the connection's limits.
             socket_file: a Unix socket to connect to instead of the port.
 
         Raises:
-            GrpcError: UNAVAILABLE (not ``sent``): not connected in time, or not an HTTP/2 server.
+            GrpcError: UNAVAILABLE (not ``sent``): the connection failed or timed out, or the server is not HTTP/2.
         """
         loop = asyncio.get_running_loop()
         if limits is None:
@@ -280,7 +280,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         name = authority
 
         greeted: asyncio.Future[None] = loop.create_future()
-        greeted.add_done_callback(_mark_retrieved)  # nobody awaits it when connecting is given up before
+        greeted.add_done_callback(_mark_retrieved)  # never awaited if the connect fails earlier
 
         def make() -> GrpcConnection:
             return cls(loop, greeted, name, scheme, bounds, keepalive_seconds, keepalive_timeout_seconds)
@@ -317,16 +317,16 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         timeout_seconds: float | None = None,
         metadata: Sequence[tuple[bytes, bytes]] = (),
     ) -> UnaryFuture:
-        """Send a unary call.
+        """Start a unary call.
 
         Args:
-            path: such as ``b"/etcdserverpb.KV/Put"``.
+            path: the method, such as ``b"/etcdserverpb.KV/Put"``.
             message: the serialized request.
-            timeout_seconds: the deadline, told to the server and kept here.
-            metadata: request metadata; lower-case names, ``-bin`` values as plain bytes.
+            timeout_seconds: the timeout, sent to the server and also enforced locally.
+            metadata: request metadata, with lower-case names and ``-bin`` values as raw bytes.
 
         Returns:
-            A future of the serialized answer; it raises :class:`GrpcError`. Cancelling it resets the stream.
+            A future for the serialized response, which may raise :class:`GrpcError`. Cancelling it resets the stream.
         """
         future = UnaryFuture(loop=self._loop)
         future.connection = self
@@ -350,7 +350,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         timeout_seconds: float | None = None,
         metadata: Sequence[tuple[bytes, bytes]] = (),
     ) -> ClientStream:
-        """Begin a streaming call."""
+        """Start a streaming call."""
         stream = ClientStream(self)
         if timeout_seconds is not None:
             stream.deadline = self._loop.time() + timeout_seconds
@@ -366,11 +366,11 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     @property
     def last_call(self) -> int:
-        """A number that grows with each call that is started."""
+        """The latest call's stream id, which increases with each call."""
         return self._last_stream_id
 
     def unanswered(self, last_call: int) -> list[UnaryFuture]:
-        """Return the unary calls, started no later than ``last_call``, that still have no outcome."""
+        """Return the pending unary calls that started no later than ``last_call``."""
         found = []
         for stream_id, entry in self._streams.items():
             if stream_id > last_call:
@@ -381,24 +381,24 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         return found
 
     def probe(self) -> bool:
-        """Ask the server for a sign of life; without one in time the connection is dropped.
+        """Ping the server, and drop the connection if it does not respond in time.
 
         Returns:
-            Whether that is asked now; servers end connections that ask too often.
+            Whether a ping is in flight. Pings are rate-limited, because servers disconnect clients that ping too often.
         """
         return not self.closing and self.ask_for_life(self._clock())
 
     def on_close(self, callback: Callable[[GrpcConnection], None]) -> None:
-        """Have ``callback`` called once when the transport is gone (soon, if it is already)."""
+        """Call ``callback`` once when the transport closes, or soon if it is already closed."""
         if self._closed_future.done():
             self._loop.call_soon(callback, self)
         else:
             self._close_callbacks.append(callback)
 
     async def close(self) -> None:
-        """Fail the calls that are open, say GOAWAY, and wait until the transport is closed.
+        """Fail the open calls, send GOAWAY, and wait until the transport is closed.
 
-        Calls that are to run to their end get a moment for that first.
+        ``runs_to_end`` calls first get a short grace period.
         """
         try:
             await self._let_finish()
@@ -412,14 +412,14 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     async def _let_finish(self) -> None:
         end = self._loop.time() + FINISH_SECONDS_MAX
-        while (left := end - self._loop.time()) > 0:  # a call that is cancelled meanwhile has another future
+        while (left := end - self._loop.time()) > 0:  # rescan: a cancelled call moves to a new future
             calls = [call for call in self.unanswered(self.last_call) if call.runs_to_end]
             if not calls:
                 return
             await asyncio.wait(calls, timeout=left)
 
     def abort(self) -> None:
-        """Drop the connection at once; what waits to be sent is lost, and the calls that are open fail."""
+        """Abort the connection immediately: unsent data is lost and open calls fail."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -524,8 +524,8 @@ def _mark_retrieved(future: asyncio.Future[None] | asyncio.Future[bytes]) -> Non
 def _drop_tracebacks(error: BaseException | None) -> None:
     """Break the reference cycle between a failed connect's exception, asyncio's frames and their future.
 
-    It holds the TLS layer with its 256 KiB buffer. The garbage collector counts objects, not bytes, so a client that
-    does nothing but reconnect would pile up hundreds of megabytes between two collections.
+    The cycle holds the TLS layer with its 256 KiB buffer. The garbage collector counts objects, not bytes, so a client
+    in a reconnect loop would accumulate hundreds of megabytes between collections.
     """
     while error is not None:
         error.__traceback__ = None
@@ -538,7 +538,7 @@ def _why_unconnected(error: OSError, *, secure: bool) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
     if secure and isinstance(error, ConnectionError):
-        return "closed during the TLS handshake; if the server speaks no TLS, write http://"
-    if getattr(error, "reason", None) == "WRONG_VERSION_NUMBER":  # of an ssl.SSLError
-        return "it answered without TLS; if the server speaks no TLS, write http://"
+        return "closed during the TLS handshake; if the server does not speak TLS, use http://"
+    if getattr(error, "reason", None) == "WRONG_VERSION_NUMBER":  # an ssl.SSLError attribute
+        return "the server responded without TLS; if it does not speak TLS, use http://"
     return str(error) or type(error).__name__

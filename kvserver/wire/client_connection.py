@@ -1,14 +1,14 @@
-"""The client role: calls out, answers in, without I/O.
+"""The sans-I/O state machine of a gRPC client connection.
 
-A unary call's entry in ``_streams`` is the caller's completion itself (a future in the asyncio shell) while everything
-is plain: the request was sent at once, and the answer is HEADERS, one DATA with the whole message, trailers with status
-0. Whatever else happens turns the entry into a :class:`CallStream`, which all streaming calls are from the start.
+On the fast path, a unary call's entry in ``_streams`` is the caller's completion itself (a future in the asyncio
+shell). That holds if the request was sent immediately and the response is HEADERS, one DATA frame with the whole
+message, and OK trailers. Anything else converts the entry to a :class:`CallStream`, which streaming calls use from the
+start.
 
-States of a call: *waiting* (the peer's limit of streams is reached; nothing was sent) -> *open* -> *half-closed* (our
-side ended) -> gone (no entry). A call ends exactly once: by trailers, by RST_STREAM of either side, or with the
-connection.
+States of a call: *waiting* (the peer's stream limit is reached; nothing was sent) -> *open* -> *half-closed* (local) ->
+closed (no entry). A call ends exactly once: by trailers, by either side's RST_STREAM, or with the connection.
 
-No socket, no clock, no request semantics here. The fast branches of the loop run only while no header block is open.
+Not here: sockets, clocks and request semantics. The fast path runs only while no header block is open.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ from kvserver.wire.messages import (
 
 
 class Completion(Protocol):
-    """Where a unary call's outcome goes; an asyncio future with three attributes."""
+    """Receives a unary call's outcome: an asyncio future with three extra attributes."""
 
     message: bytes | None
     deadline: float | None
     stream_id: int
 
     def done(self) -> bool:
-        """Whether it has an outcome."""
+        """Return whether the call has completed."""
 
     def set_result(self, result: bytes, /) -> None:
-        """The answer's message."""
+        """Complete the call with the response message."""
 
     def set_exception(self, error: GrpcError, /) -> None:
-        """The call failed."""
+        """Fail the call."""
 
 
 class Answer:
-    """What a header block of an answer said; shared by all answers with the same block."""
+    """A parsed response header block, shared by all responses with the same block."""
 
     __slots__ = ("encoding", "fields", "http_status", "message", "plain", "status", "too_large")
 
@@ -72,13 +72,13 @@ class Answer:
             and headers.get(b"content-type", b"").startswith(b"application/grpc")
             and self.encoding == b"identity"
         )
-        """Initial headers with nothing special in them."""
+        """Whether these are ordinary initial headers, eligible for the fast path."""
         self.too_large = False
-        """Whether the header list is above the limit: the call fails."""
+        """Whether the header list exceeds the limit, which fails the call."""
 
 
 class CallStream(OutStream):
-    """A call as the machine drives it; subclasses take what arrives."""
+    """The connection's state for one call; subclasses consume the incoming messages."""
 
     __slots__ = (
         "_assembler",
@@ -105,26 +105,26 @@ class CallStream(OutStream):
         self._pending: tuple[bytes, bytes, tuple[Field, ...]] | None = None  # not started: path, timeout, metadata
 
     def on_message(self, message: bytes) -> None:
-        """A whole message arrived."""
+        """Handle a complete message."""
         raise NotImplementedError
 
     def on_end(self, error: GrpcError | None) -> None:
-        """The call ended: with status 0, or with the error."""
+        """Handle the end of the call; ``error`` is None for status OK."""
         raise NotImplementedError
 
     def unread_bytes(self) -> int:
-        """Received bytes that the application has not taken: they are kept out of the peer's window."""
+        """Return the bytes that the application has not read, which are withheld from the peer's window."""
         return 0
 
     def send_framed(self, framed: bytes) -> None:
-        """Send one or more messages with their prefixes. Does nothing when the call has ended."""
+        """Send one or more length-prefixed messages. Does nothing if the call has ended."""
         if self._half_closed:
             raise UsageError("send after half_close")
         if not self._ended:
             self.machine._send_data(self, framed)
 
     def end_sending(self) -> None:
-        """Send no more. Idempotent."""
+        """Close the sending side. Idempotent."""
         if self._half_closed or self._ended:
             return
         self._half_closed = True
@@ -132,7 +132,7 @@ class CallStream(OutStream):
             self.machine._send_tail(self, frames.frame(frames.DATA, END_STREAM, self.stream_id))
 
     def grant(self) -> None:
-        """Give the peer the window that the application's reading has freed."""
+        """Send a WINDOW_UPDATE for the space that the application has freed by reading."""
         if self._ended or self._pending is not None:
             return
         room = self._limit - self.unread_bytes() - self._recv_window
@@ -167,7 +167,7 @@ class _UnaryStream(CallStream):
 
     def on_message(self, message: bytes) -> None:
         if self._completion.message is not None:
-            self.machine._end_call(self, GrpcError(Code.INTERNAL, "more than one answer to a unary call"), reset=True)
+            self.machine._end_call(self, GrpcError(Code.INTERNAL, "more than one response to a unary call"), reset=True)
         else:
             self._completion.message = message
 
@@ -178,7 +178,7 @@ class _UnaryStream(CallStream):
         if error is not None:
             completion.set_exception(error)
         elif completion.message is None:
-            completion.set_exception(GrpcError(Code.INTERNAL, "status 0 without an answer's message"))
+            completion.set_exception(GrpcError(Code.INTERNAL, "status OK without a response message"))
         else:
             completion.set_result(completion.message)
 
@@ -214,15 +214,15 @@ _NEVER = 1 << 62
 
 
 class ClientConnection(Machine):
-    """One connection to a server.
+    """A client's connection to one server.
 
     Args:
         authority: the ``:authority`` of requests, such as ``"127.0.0.1:2379"``.
         scheme: "http" or "https".
         user_agent: sent with each request.
-        limits: bounds of the connection.
-        clock: monotonic seconds, read for rare frames only.
-        completion_type: exact class of the completions given to :meth:`start_unary`.
+        limits: the connection's limits.
+        clock: returns monotonic seconds; read only for rare frames.
+        completion_type: the exact class of the completions passed to :meth:`start_unary`.
     """
 
     __slots__ = (
@@ -279,11 +279,11 @@ class ClientConnection(Machine):
         self._keepalive_sent_at: float | None = None
         self._last_active = clock()
         self._seen_bytes = 0
-        self._heard = False  # whether the server answered any call since the last ping
+        self._heard = False  # whether the server responded to any call since the last ping
         self._last_ping_at = -1e18
         self._ping_strikes = 0
         self.draining = False
-        """No new call can start: the server said GOAWAY, or the stream ids are used up."""
+        """Whether new calls are rejected: the server sent GOAWAY, or the stream ids are exhausted."""
         self._out.append(PREFACE)
         self._out.append(
             frames.settings(
@@ -307,7 +307,7 @@ class ClientConnection(Machine):
         timeout_seconds: float | None = None,
         metadata: tuple[Field, ...] = (),
     ) -> None:
-        """Send a unary call. Its outcome goes to ``completion``. Hot: benchmark "client unary"."""
+        """Start a unary call whose outcome goes to ``completion``. Hot path: benchmark "client unary"."""
         timeout = b""
         if timeout_seconds is not None:
             timeout = self._timeouts.get(timeout_seconds) or self._timeout_literal(timeout_seconds)
@@ -359,7 +359,7 @@ class ClientConnection(Machine):
     def start_stream(
         self, stream: CallStream, path: bytes, timeout_seconds: float | None = None, metadata: tuple[Field, ...] = ()
     ) -> None:
-        """Begin a streaming call; what happens to it goes to ``stream``."""
+        """Start a streaming call whose events go to ``stream``."""
         if self.closing or self.draining:
             stream._ended = True
             stream.on_end(self._unavailable())
@@ -391,7 +391,7 @@ class ClientConnection(Machine):
         self._wake()
 
     def cancel_unary(self, completion: Completion) -> None:
-        """Reset a unary call; its completion is left alone."""
+        """Reset a unary call without resolving its completion."""
         stream_id = completion.stream_id
         if not stream_id:
             self._waiting = deque(
@@ -403,7 +403,7 @@ class ClientConnection(Machine):
             self._drop(stream_id, entry, ErrorCode.CANCEL)
 
     def hand_over(self, completion: Completion, heir: Completion) -> bool:
-        """Have the outcome of a unary call go to another completion; return False if the call is not under way."""
+        """Redirect a unary call's outcome to another completion; return False if the call is not in flight."""
         entry = self._streams.get(completion.stream_id)
         if entry is None:
             return False
@@ -459,7 +459,7 @@ class ClientConnection(Machine):
         return None if nearest == float("inf") else nearest
 
     def _drop(self, stream_id: int, entry: object, code: int) -> None:
-        """Reset a stream from our side without telling its owner."""
+        """Reset a stream without notifying its owner."""
         del self._streams[stream_id]
         if isinstance(entry, CallStream):
             entry._ended = True
@@ -470,7 +470,7 @@ class ClientConnection(Machine):
         self._wake()
 
     def _end_call(self, stream: CallStream, error: GrpcError | None, *, reset: bool) -> None:
-        """End a call: tell its owner, and the peer if it does not know."""
+        """End a call: notify its owner, and reset the stream if the peer still considers it open."""
         if stream._ended:
             return
         stream._ended = True
@@ -510,12 +510,12 @@ class ClientConnection(Machine):
     # -- request headers -----------------------------------------------------------------------------------------------
 
     def _request_block(self, path: bytes, metadata: tuple[Field, ...]) -> bytes:
-        """Return (and remember) the block of a request; it is good until the encoder's table changes."""
+        """Encode and cache a request's header block, which stays valid until the HPACK table changes."""
         fields: list[HeaderTuple] = [HeaderTuple(b":method", b"POST"), HeaderTuple(b":path", path)]
         fields += [HeaderTuple(*field) for field in self._common]
         for name, value in metadata:
             if name.startswith((b":", b"grpc-")) or name != name.lower():
-                raise UsageError(f"not a metadata name: {name!r}")
+                raise UsageError(f"invalid metadata name: {name!r}")
             wire_value = encode_binary(value) if name.endswith(b"-bin") else value
             kind = NeverIndexedHeaderTuple if name in _SECRET else HeaderTuple
             fields.append(kind(name, wire_value))
@@ -543,7 +543,7 @@ class ClientConnection(Machine):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Take bytes from the server, completing calls. Never raises for what the bytes are. Hot: "client unary"."""
+        """Process bytes from the server, completing calls. Never raises on bad input. Hot path: "client unary"."""
         if self.closing:
             return
         self.bytes_received += len(data)
@@ -615,7 +615,7 @@ class ClientConnection(Machine):
         self._fast_bytes = 9 if self.greeted and not self.closing and self._block_parts is None else _NEVER
 
     def _slow(self, stream_id: int) -> CallStream | None:
-        """Return a call as a CallStream, converting a plain one."""
+        """Return a call as a CallStream, moving it off the fast path if necessary."""
         entry = self._streams.get(stream_id)
         if entry is None:
             if stream_id > self._last_stream_id or not stream_id & 1:
@@ -650,10 +650,10 @@ class ClientConnection(Machine):
             self._idle_frame()
             return
         if answer.too_large:
-            raise StreamFaultError(stream_id, ErrorCode.FRAME_SIZE_ERROR, "header list above the limit")
+            raise StreamFaultError(stream_id, ErrorCode.FRAME_SIZE_ERROR, "header list too large")
         if answer.http_status is not None:
             if stream._headers_seen:
-                raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "a second :status")
+                raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "duplicate :status")
             if 100 <= answer.http_status < 200 and not end_stream:
                 self._idle_frame()
                 return
@@ -662,7 +662,7 @@ class ClientConnection(Machine):
                 self._end_call(stream, _odd_answer(answer), reset=not end_stream)
                 return
         elif not stream._headers_seen and not end_stream:
-            raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "an answer without :status")
+            raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "response without :status")
         elif not end_stream:
             raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         if end_stream:
@@ -690,7 +690,7 @@ class ClientConnection(Machine):
         if stream._recv_window < 0:
             raise StreamFaultError(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
         if payload and not stream._headers_seen:
-            # the plain way does not note headers; only a call that was never plain can be told apart
+            # the fast path does not record headers, so only calls that never used it can be checked
             stream._headers_seen = isinstance(stream, _UnaryStream)
             if not stream._headers_seen:
                 raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "DATA before HEADERS")
@@ -715,7 +715,7 @@ class ClientConnection(Machine):
             self._idle_frame()
             return
         if code == ErrorCode.CANCEL and stream.deadline is not None and stream.deadline <= self._clock():
-            # The server's clock for the call ran out first: for the caller that is a timeout like any other.
+            # The server's deadline expired first; report it as an ordinary timeout.
             error = GrpcError(Code.DEADLINE_EXCEEDED, _TIMEOUT_TEXT)
         else:
             name = ErrorCode(code).name if code in ErrorCode._value2member_map_ else str(code)
@@ -731,7 +731,7 @@ class ClientConnection(Machine):
     def _out_stream(self, stream_id: int) -> OutStream | None:
         entry = self._streams.get(stream_id)
         if entry is not None and not isinstance(entry, CallStream):
-            return None  # everything was sent: its window no longer matters
+            return None  # the request is fully sent, so its window no longer matters
         return self._slow(stream_id)
 
     def _stream_fault(self, fault: StreamFaultError) -> None:
@@ -751,7 +751,7 @@ class ClientConnection(Machine):
             self._start_waiting()
 
     def _on_ping(self) -> None:
-        self._idle_frame()  # grpc-go pings with each request, to measure the link
+        self._idle_frame()  # grpc-go pings with each request to estimate the bandwidth-delay product
 
     def _on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
         self.draining = True
@@ -770,7 +770,7 @@ class ClientConnection(Machine):
         return 0
 
     def go_away(self) -> None:
-        """Say that we are leaving; the shell closes after writing it."""
+        """Queue a GOAWAY; the shell closes the transport after writing it."""
         if not self._goaway_sent and not self.closing:
             self._goaway_sent = True
             self.draining = True
@@ -809,10 +809,10 @@ class ClientConnection(Machine):
         return None
 
     def ask_for_life(self, now: float) -> bool:
-        """Ping the server, unless a ping is under way or would be one too many; :meth:`on_tick` judges silence.
+        """Ping the server, unless a ping is in flight or rate-limited; :meth:`on_tick` enforces the timeout.
 
         Returns:
-            Whether a ping is under way, so that silence means something.
+            Whether a ping is in flight, so that silence indicates a failure.
         """
         if self._keepalive_sent_at is None and self._may_ping(now):
             self._keepalive_sent_at = now
@@ -821,10 +821,10 @@ class ClientConnection(Machine):
         return self._keepalive_sent_at is not None
 
     def _may_ping(self, now: float) -> bool:
-        """Keep grpc-go's rule, by which a server ends connections with "too_many_pings".
+        """Return whether a ping complies with grpc-go's "too_many_pings" policy, and record it if so.
 
-        A ping that follows another one too soon, with no answer of the server to any call in between, is a strike; the
-        server takes two. One is left unused here, as an answer may cross a ping.
+        A ping too soon after the previous one, with no response to any call in between, is a strike. The server
+        tolerates two; only one is used here, since a response and a ping may cross on the wire.
         """
         since = now - self._last_ping_at
         soon = since < (self.limits.ping_min_seconds if self._streams else self.limits.ping_idle_min_seconds)
@@ -850,13 +850,13 @@ def _odd_answer(answer: Answer) -> GrpcError:
         return GrpcError(Code.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"')
     if answer.status:
         return GrpcError(answer.status, answer.message)
-    return GrpcError(Code.UNKNOWN, "the answer is not gRPC")
+    return GrpcError(Code.UNKNOWN, "the response is not gRPC")
 
 
 def _explained(fault: PeerFaultError, first: bytes) -> PeerFaultError:
-    """Return what a server said that answers in HTTP/1.1: mostly that it speaks TLS, or something else than gRPC."""
+    """If the server responded in HTTP/1.1, return an error that quotes it: usually it needs TLS or has no gRPC."""
     if not first.startswith(b"HTTP/1."):
         return fault
     head, _, body = first.partition(b"\r\n\r\n")
     said = (body.strip() or head.partition(b"\r\n")[0]).decode("utf-8", "replace")
-    return PeerFaultError(fault.code, f"the server speaks HTTP/1.1 and says: {said[:200]}")
+    return PeerFaultError(fault.code, f"the server responded with HTTP/1.1: {said[:200]}")

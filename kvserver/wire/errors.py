@@ -1,10 +1,10 @@
-"""The errors of the wire, split by blame.
+"""Wire errors, split by which side is at fault.
 
-* :class:`PeerFaultError`: the peer broke HTTP/2 or a limit; the connection ends with a GOAWAY of its code. It never
-  leaves a machine: ``receive`` turns it into output and the ``fault`` attribute.
-* :class:`StreamFaultError`: the peer broke the rules of one stream; that stream is reset, the connection goes on.
-* :class:`UsageError`: our own caller used a closed or finished stream in a way that has no meaning.
-* :class:`GrpcError`: how a call of the client role failed; not a fault of the wire by itself.
+* :class:`PeerFaultError`: the peer violated HTTP/2 or a limit, and the connection ends with a GOAWAY. It never escapes
+the state machine: ``receive`` turns it into output and the ``fault`` attribute.
+* :class:`StreamFaultError`: the peer violated the protocol on one stream, which is reset; the connection survives.
+* :class:`UsageError`: the local caller misused a closed or finished stream.
+* :class:`GrpcError`: a client call failed, which need not be a protocol error.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from kvserver.wire.frames import ErrorCode
 
 
 class WireError(Exception):
-    """Base of all errors of this package."""
+    """The base class of this package's errors."""
 
 
 class PeerFaultError(WireError):
-    """The peer broke the rules of the connection.
+    """A connection error: the peer violated the protocol or a limit.
 
     Args:
-        code: code for GOAWAY.
-        message: what was wrong, sent as GOAWAY's debug data and logged.
+        code: the GOAWAY error code.
+        message: the reason, which is logged and sent as GOAWAY debug data.
     """
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -31,7 +31,7 @@ class PeerFaultError(WireError):
 
 
 class StreamFaultError(WireError):
-    """The peer broke the rules of one stream."""
+    """A stream error: the peer violated the protocol on one stream."""
 
     def __init__(self, stream_id: int, code: ErrorCode, message: str) -> None:
         super().__init__(f"stream {stream_id}: {code.name}: {message}")
@@ -41,16 +41,16 @@ class StreamFaultError(WireError):
 
 
 class UsageError(WireError):
-    """The local caller asked for what the state of the connection or stream does not allow."""
+    """The local caller attempted an operation that the connection or stream state does not allow."""
 
 
 class GrpcError(WireError):
-    """A call failed.
+    """A gRPC call failed.
 
     Args:
-        code: gRPC status code.
-        message: the status' text.
-        sent: false when the request surely never reached the server's application, so that repeating it is safe.
+        code: the gRPC status code.
+        message: the status message.
+        sent: False if the request certainly never reached the server application, so that a retry is safe.
     """
 
     def __init__(self, code: int, message: str, *, sent: bool = True) -> None:

@@ -1,6 +1,6 @@
-"""HTTP/2 frames as bytes: numbers of RFC 9113 and builders for everything but the hot path.
+"""HTTP/2 frame constants (RFC 9113) and builders.
 
-Nothing here keeps state. The hot paths of the machines pack their frames by themselves.
+Everything here is stateless. The connections' hot paths pack their frames inline instead.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from enum import IntEnum
 from struct import Struct
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""What a client sends before its first frame."""
+"""The client connection preface."""
 
 DATA = 0
 HEADERS = 1
@@ -43,7 +43,7 @@ FRAME_BYTES_DEFAULT = 16_384
 FRAME_BYTES_LARGEST = 16_777_215
 
 HEAD = Struct(">IBI")
-"""A frame's nine bytes as (length << 8 | type, flags, stream id)."""
+"""The 9-byte frame header as (length << 8 | type, flags, stream id)."""
 
 _head = HEAD.pack
 _u32 = Struct(">I").pack

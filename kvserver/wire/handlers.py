@@ -1,11 +1,11 @@
-"""What a server's methods are, and what their handlers see of a call.
+"""Server method types, and the interfaces between handlers and their calls.
 
-A handler gets a :class:`RequestHead` and a :class:`Responder` or a :class:`ServerStream`. These are protocols: a gRPC
-connection is behind them, or something else that carries calls, such as the JSON gateway.
+A handler gets a :class:`RequestHead` and a :class:`Responder` or a :class:`ServerStream`. These are protocols,
+implemented by gRPC connections and by other transports such as the JSON gateway.
 
-A request that is not gRPC has an :class:`HttpHandler` and an :class:`HttpStream` instead.
+Non-gRPC requests use :class:`HttpHandler` and :class:`HttpStream` instead.
 
-No frames here.
+Not here: frames.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvserver.wire.limits import WireLimits
 
 
 class RequestHead(Protocol):
-    """What comes before a request's messages."""
+    """A request's method, metadata and timeout."""
 
     @property
     def path(self) -> bytes:
@@ -25,36 +25,36 @@ class RequestHead(Protocol):
 
     @property
     def metadata(self) -> Mapping[bytes, bytes]:
-        """The other headers by lower-case name, without those of HTTP/2 and gRPC."""
+        """The custom metadata by lower-case name, excluding HTTP/2 and gRPC headers."""
 
     @property
     def timeout_seconds(self) -> float | None:
-        """The call's deadline from its start, if the client set one."""
+        """The call's timeout, if the client set one."""
 
 
 class Responder(Protocol):
-    """Takes the answers to unary calls. An answer to a call that is gone does nothing."""
+    """Sends the responses to unary calls. Responding to a closed call does nothing."""
 
     @property
     def peer(self) -> str:
         """The client's address, such as "127.0.0.1:1234"."""
 
     def respond(self, stream_id: int, message: bytes) -> None:
-        """Answer a call with a message and status 0."""
+        """Respond with a message and status OK."""
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
-        """Answer a call with a message so large that it is not copied to one piece."""
+        """Respond with a large message in parts, without joining them."""
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
-        """Answer a call with a status other than 0."""
+        """Respond with an error status."""
 
 
 class StreamConnection(Protocol):
-    """What the handler of a streaming call minds of its connection."""
+    """The part of a connection that a stream handler can see."""
 
     @property
     def limits(self) -> WireLimits:
-        """Its bounds; a handler sends no more for a while when the high-water mark is reached."""
+        """The connection's limits; a handler pauses sending at the high-water mark."""
 
 
 class ServerStream(Protocol):
@@ -70,7 +70,7 @@ class ServerStream(Protocol):
 
     @property
     def closed(self) -> bool:
-        """Nothing can be sent any more: finished, reset, or the connection is gone."""
+        """Whether the stream is finished, reset or disconnected, so that nothing can be sent."""
 
     @property
     def buffered_bytes(self) -> int:
@@ -83,26 +83,26 @@ class ServerStream(Protocol):
         """Send a message for each of ``middles``: ``start``, the middle, ``end``."""
 
     def send_in_parts(self, *parts: bytes) -> None:
-        """Send one message that is so large that its parts are not copied to one piece."""
+        """Send one large message in parts, without joining them."""
 
     def finish(self, code: int = 0, message: str = "") -> None:
-        """End the call after what was sent. Does nothing when the stream is closed."""
+        """End the call after the queued messages. Does nothing if the stream is closed."""
 
 
 class StreamHandler(Protocol):
-    """The part of a streaming method that reacts to its stream. All calls come on the loop thread."""
+    """Handles the events of one streaming call. All methods are called on the event loop thread."""
 
     def on_message(self, message: bytes, /) -> None:
-        """A whole message arrived."""
+        """Handle a complete message."""
 
     def on_half_close(self) -> None:
-        """The client will send no more."""
+        """Handle the end of the client's messages."""
 
     def on_closed(self) -> None:
-        """The client reset the stream or the connection is lost; not called after our own ``finish``."""
+        """Handle a stream reset or a lost connection; not called after a local ``finish``."""
 
     def on_drained(self) -> None:
-        """``buffered_bytes`` fell to the low-water mark after having been above the high-water mark."""
+        """Resume sending: ``buffered_bytes`` fell to the low-water mark after exceeding the high-water mark."""
 
 
 UnaryHandler = Callable[[Responder, int, RequestHead, bytes], None]
@@ -113,7 +113,7 @@ StreamFactory = Callable[[ServerStream], StreamHandler]
 
 
 class UnaryMethod:
-    """A unary method: its handler gets the request and answers with ``respond`` or ``fail``, now or later."""
+    """A unary method. Its handler gets the request and calls ``respond`` or ``fail``, now or later."""
 
     __slots__ = ("handler",)
 
@@ -122,12 +122,12 @@ class UnaryMethod:
 
 
 class StreamMethod:
-    """A streaming method (either direction or both): its factory makes a handler for each call.
+    """A client, server or bidirectional streaming method.
 
     Args:
-        factory: makes the handler.
-        endless: calls last as long as their client likes, as watches do. A server that stops ends them at once and
-            does not wait for them.
+        factory: creates the handler for each call.
+        endless: whether calls are long-lived, like watches. On shutdown the server ends them immediately instead of
+            waiting for them.
     """
 
     __slots__ = ("endless", "factory")
@@ -138,54 +138,54 @@ class StreamMethod:
 
 
 class HttpStream(Protocol):
-    """Takes the answer to a request that is not gRPC; does nothing when the request is gone.
+    """Sends the response to a non-gRPC request; does nothing once the request is closed.
 
     Header blocks come from :func:`~kvserver.wire.response_encoding.http_block`.
     """
 
     def respond(self, block: bytes, body: bytes) -> None:
-        """Send a whole answer."""
+        """Send a complete response."""
 
     def send_head(self, block: bytes) -> None:
-        """Send the headers of an answer."""
+        """Send the response headers."""
 
     def send_body(self, pieces: Iterable[bytes]) -> None:
-        """Queue more of the answer's body."""
+        """Queue more of the response body."""
 
     def end(self) -> None:
-        """End the answer after what was sent."""
+        """End the response after the queued data."""
 
 
 class HttpHandler(Protocol):
-    """Reacts to a request that is not gRPC, until its answer has ended."""
+    """Handles a non-gRPC request until its response ends."""
 
     @property
     def held_bytes(self) -> int:
-        """How much of the unfinished request it keeps."""
+        """The buffered size of the incomplete request."""
 
     @property
     def is_stream(self) -> bool:
-        """Whether the request's body may rest as long as it likes."""
+        """Whether the request body may stay idle indefinitely."""
 
     @property
     def is_endless(self) -> bool:
-        """Whether the request lasts as long as its client likes; see :class:`StreamMethod`."""
+        """Whether the request is long-lived; see :class:`StreamMethod`."""
 
     def on_body(self, data: bytes, is_last: bool) -> None:
-        """A piece of the body arrived."""
+        """Handle a chunk of the request body."""
 
     def on_closed(self) -> None:
-        """The stream was reset or the connection is lost."""
+        """Handle a stream reset or a lost connection."""
 
     def on_drained(self) -> None:
-        """All that was queued has left."""
+        """Handle the flush of all queued data."""
 
     def stop(self) -> None:
-        """End the answer, because the server stops."""
+        """End the response because the server is shutting down."""
 
 
 HttpFactory = Callable[[HttpStream, str, str], HttpHandler]
-"""Called with (stream, client's address, name in its certificate) when a request begins; returns its handler."""
+"""Called with (stream, client address, certificate name) when a request starts; returns its handler."""
 
 HttpRouter = Callable[[tuple[tuple[bytes, bytes], ...]], HttpFactory]
-"""Returns what begins the requests with a header list: pseudo-headers first, ``content-length`` left out."""
+"""Returns the handler factory for a header list (pseudo-headers first, ``content-length`` omitted)."""

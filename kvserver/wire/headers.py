@@ -1,23 +1,22 @@
-"""HPACK header blocks to what gRPC needs of them, as fast as Python can.
+"""Fast HPACK decoding for gRPC header blocks.
 
-A block's meaning depends on the connection's dynamic table, which is ``hpack``'s. Three ways lead to a result, the fast
-ones first:
+A block's meaning depends on the connection's dynamic table, which ``hpack`` maintains. There are three decoding paths,
+fastest first:
 
-1. **The very same bytes.** A block that neither inserts nor resizes means the same as long as the table does not
-   change, so results are kept by block bytes (the caller's dict ``blocks``, which this module empties when the table
-   changes).
-2. **The same fields in other bytes.** A client that sends a different ``grpc-timeout`` with each call has it indexed
-   (grpc-go, node), which shifts the index of every other field: no block is ever repeated. Such blocks are walked
-   here field by field over ``hpack``'s own table (:meth:`HeaderDecoder.walk`); the fields without the timeout are a
-   key to the finished result. And when all fields but the timeout are indexed, not even the walk is needed:
-   :meth:`HeaderDecoder.recall` translates the indices into numbers of insertions, which stay the same, in one
-   ``bytes.translate`` and looks that up.
-3. **Everything else**: ``hpack.Decoder``. The walk hands over to it in the middle of a block where it meets something
-   unusual, which is sound because fields are independent but for the table.
+1. **Identical bytes.** A block that neither inserts nor resizes keeps its meaning until the table changes, so results
+   are cached by block bytes (in the caller's ``blocks`` dict, which this module clears when the table changes).
+2. **The same fields in different bytes.** Some clients (grpc-go, node) index a new ``grpc-timeout`` with each call,
+   which shifts the index of every other field, so no block ever repeats. :meth:`HeaderDecoder.walk` decodes such blocks
+   field by field against ``hpack``'s table, and the fields other than the timeout are the cache key. If all of those
+   are indexed, even the walk is skipped: :meth:`HeaderDecoder.recall` maps the indices to stable insertion numbers with
+   one ``bytes.translate`` and looks up the result.
+3. **Everything else**: ``hpack.Decoder``. The walk falls back to it mid-block on anything unusual, which is sound
+   because fields share no state except the table.
 
-Invariants: the table is changed only by ``hpack``'s own methods; whatever changes it empties ``blocks``; ``_inserted``
-counts its insertions, and whatever changes it uncounted empties ``_shapes``.
-No stream, frame or socket here.
+Invariants: only ``hpack``'s own methods change the table; every change clears ``blocks``; ``_inserted`` counts
+insertions, and any uncounted change clears ``_shapes``.
+
+Not here: streams, frames and sockets.
 """
 
 from __future__ import annotations
@@ -49,19 +48,20 @@ _STATIC: tuple[Field, ...] = tuple(HeaderTable.STATIC_TABLE)
 _WALK_BYTES_MAX = 1024
 
 _INDEXED = bytes(range(0x81, 0xFF))
-"""First bytes of fields that are one byte long: indices 1 to 126."""
+"""The encodings of one-byte indexed fields: indices 1 to 126."""
 
 _SAME = bytes(range(256))
 _DESCENDING = bytes(range(127, -1, -1)) * 2
 _SHIFTS = [_SAME[:0xBE] + _DESCENDING[127 - shift : 192 - shift] + _SAME[0xFF:] for shift in range(128)]
-"""By insertions modulo 128: translates an index of the dynamic table (one byte) into its insertion's number modulo 128,
-which no index of the static table looks like."""
+"""Translation tables, by insertion count modulo 128. Each maps a one-byte dynamic index to its insertion number modulo
+128, which cannot collide with a static index.
+"""
 
 _SHAPES_INSERTIONS_MAX = 60
-"""Insertions after which remembered shapes are dropped: before numbers modulo 128 can mean another entry."""
+"""The shape cache is cleared after this many insertions, before numbers modulo 128 become ambiguous."""
 
 _SHAPE_TABLE_BYTES_MIN = 512
-"""Below this the table may be too small for an entry to stay in it."""
+"""A smaller table may evict an entry immediately."""
 
 _OWN_LITERAL = b"\x00\x0cgrpc-timeout"
 
@@ -70,11 +70,11 @@ _HUFFMAN_KNOWN_MAX = 4096
 
 
 class _WalkEnds(Exception):  # noqa: N818 - not an error
-    """The walk has met a field that hpack has to read."""
+    """The walk reached a field that hpack must decode."""
 
 
 def _huffman(data: bytes) -> bytes:
-    """Decode a Huffman-coded string; short ones are remembered, since names repeat."""
+    """Decode a Huffman-coded string; short ones are cached, since names repeat."""
     value = _huffman_known.get(data)
     if value is None:
         value = decode_huffman(data)
@@ -89,8 +89,8 @@ class HeaderDecoder(Generic[_Value]):
     """Decodes the header blocks of one direction of one connection.
 
     Args:
-        list_bytes_max: largest decoded header list that does not end the connection, counted as RFC 9113 10.5.1 does.
-        blocks: results by block bytes, emptied here whenever the dynamic table changes.
+        list_bytes_max: a decoded header list above this size (RFC 9113 10.5.1) is a connection error.
+        blocks: a cache by block bytes, cleared whenever the dynamic table changes.
     """
 
     __slots__ = (
@@ -114,16 +114,16 @@ class HeaderDecoder(Generic[_Value]):
         self._inserted = 0
         self._shapes: dict[bytes | tuple[bytes, bytes], tuple[_Value, int]] = {}  # by shape: result, oldest insertion
         self._shapes_since = 0
-        self._shape: tuple[bytes | tuple[bytes, bytes], int] | None = None  # of the block that was not recalled
+        self._shape: tuple[bytes | tuple[bytes, bytes], int] | None = None  # of the last block that missed the cache
 
     def decode(self, block: bytes) -> tuple[list[Field], bool]:
         """Decode a whole block.
 
         Returns:
-            The fields, and whether the block left the table as it was (so that its bytes may be remembered).
+            The fields, and whether the table is unchanged (so that the block can be cached).
 
         Raises:
-            PeerFaultError: not HPACK, or larger than the limit; the table is unusable afterwards.
+            PeerFaultError: the block is invalid or too large; the table is unusable afterwards.
         """
         table = self._table
         entries = self._entries
@@ -148,12 +148,12 @@ class HeaderDecoder(Generic[_Value]):
         return [(bytes(field[0]), bytes(field[1])) for field in decoded]
 
     def walk(self, block: bytes) -> tuple[tuple[Field, ...], bytes | None, bool] | None:
-        """Decode a block of common shape; the fast way for a changing ``grpc-timeout``. Hot: "varying timeout".
+        """Decode a typical block: the fast path for a changing ``grpc-timeout``. Hot path: "varying timeout".
 
         Returns:
-            The fields without the literal ``grpc-timeout``, that timeout's value if there was one, and whether the
-            table is unchanged; ``None`` when the block is not for this way (nothing was changed then). The size of the
-            list is not checked: the caller does it for lists it has not seen before (see :meth:`check_size`).
+            The fields without the literal ``grpc-timeout``, the timeout's value if any, and whether the table is
+            unchanged; or ``None``, without side effects, if the block does not qualify. The list size is not checked:
+            the caller uses :meth:`check_size` on lists it has not seen before.
 
         Raises:
             PeerFaultError: see :meth:`decode`.
@@ -248,10 +248,10 @@ class HeaderDecoder(Generic[_Value]):
         return tuple(fields), timeout, unchanged
 
     def recall(self, block: bytes) -> tuple[_Value, bytes] | None:
-        """Return what was remembered for this block's shape, and its ``grpc-timeout``. Hot: "varying timeout".
+        """Return the cached result for this block's shape, and its ``grpc-timeout``. Hot path: "varying timeout".
 
-        A shape is: fields of one byte each, a literal ``grpc-timeout``, again fields of one byte each. When ``None`` is
-        answered nothing was changed; decode the block another way and give the result to :meth:`remember`.
+        A shape is a literal ``grpc-timeout`` surrounded by one-byte fields. On a miss, this returns ``None`` and leaves
+        the table unchanged; decode the block another way and pass the result to :meth:`remember`.
         """
         self._shape = None
         size = len(block)
@@ -274,7 +274,7 @@ class HeaderDecoder(Generic[_Value]):
                     full = 0x3F
                 else:
                     index = full = byte & 0x0F
-                    if index != 0x0F:  # no static name below it is ours
+                    if index != 0x0F:  # lower indices are static names, never grpc-timeout
                         return None
                 if index == full:
                     index += block[position]
@@ -306,7 +306,7 @@ class HeaderDecoder(Generic[_Value]):
             if suffix.lstrip(_INDEXED):
                 return None
             key = (before, suffix.translate(_SHIFTS[inserted + indexed & 127]))
-            margin = 8  # entries that the insertion may push out before the suffix is read
+            margin = 8  # entries that the insertion may evict before the suffix is read
         else:
             suffix = b""
             margin = 0
@@ -325,7 +325,7 @@ class HeaderDecoder(Generic[_Value]):
         return known[0], value
 
     def remember(self, value: _Value) -> None:
-        """Keep the result of the block that :meth:`recall` was asked for last."""
+        """Cache the result for the block last passed to :meth:`recall`."""
         if self._shape is not None:
             self._shapes[self._shape[0]] = (value, self._shape[1])
             self._shape = None
@@ -349,7 +349,7 @@ _value_ends: dict[int, bool] = {0: True}
 
 
 def _value_step(key: int) -> tuple[int, bytes]:
-    """Note what a byte does in a state of ``hpack``'s nibble machine: next state << 8, and output."""
+    """Cache and return one byte's transition in ``hpack``'s nibble automaton: (next state << 8, output)."""
     state = key >> 8
     output = b""
     flags = 0
@@ -365,10 +365,10 @@ def _value_step(key: int) -> tuple[int, bytes]:
 
 
 def decode_value(data: bytes) -> bytes:
-    """Decode a Huffman-coded value that never repeats: a dict step a byte, made from ``hpack``'s table as needed.
+    """Decode a non-repeating Huffman-coded value with one dict lookup per byte, built lazily from ``hpack``'s table.
 
     Raises:
-        HPACKDecodingError: not Huffman code.
+        HPACKDecodingError: the Huffman code is invalid.
     """
     state = 0
     output = b""

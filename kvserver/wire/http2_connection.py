@@ -1,23 +1,22 @@
-"""What both roles of an HTTP/2 connection share: windows, settings, ping, GOAWAY, resets, sending of queued data.
+"""The HTTP/2 logic shared by client and server: flow control, settings, ping, GOAWAY, resets and send queues.
 
-A machine takes bytes (:meth:`Machine.receive`) and has bytes to send (:meth:`Machine.output`); what arrives is handed
-to handlers by direct calls, not as event objects, because a unary call's budget is a few microseconds. The shell around
-it owns socket, timers and the moment of writing:
+This sans-I/O state machine consumes bytes (:meth:`Http2Connection.receive`) and produces bytes
+(:meth:`Http2Connection.output`). It calls handlers directly instead of emitting event objects, because a unary call's
+budget is a few microseconds. The surrounding shell owns the socket and timers, and decides when to write:
 
-* ``receive(data)`` never raises for what a peer did: a broken rule ends in a GOAWAY in the output and in ``fault``.
-* Output made inside ``receive`` is for the shell to write when it returns. Output made at any other time calls
-  :meth:`Machine._wake` once, until the shell takes it.
-* ``on_tick(now)`` drives deadlines. The clock is an argument; it is only read for rare frames.
+* ``receive(data)`` never raises for peer errors: a protocol violation queues a GOAWAY and sets ``fault``.
+* The shell writes output produced inside ``receive`` when that returns. Output produced at any other time calls
+:meth:`Http2Connection._wake`, once until the shell takes it.
+* ``on_tick(now)`` drives deadlines. The clock is injected, and read only for rare frames.
 
-States of a connection: *greeting* (preface or first SETTINGS not seen) -> *open* -> *draining* (GOAWAY sent or
-received: no new streams) -> *closed* (``closing``: nothing more will be read; the shell writes what is left and
-closes).
+Connection states: *handshake* (no preface or first SETTINGS yet) -> *open* -> *draining* (GOAWAY sent or received: no
+new streams) -> *closed* (``closing``: nothing more is read; the shell flushes and closes).
 
-Flow control towards the peer: data that does not fit the windows, or that a full socket does not take (``pause``),
-waits in its stream's queue; streams with data that may go are in ``_ready`` and served round robin, a frame at a time,
-when output is taken. What waits is counted per stream and per connection and bounded by the limits.
+Outbound flow control: data that exceeds the windows, or that a full socket cannot take (``pause``), is queued on its
+stream. Streams that can send are in ``_ready`` and are served round robin, one frame at a time, when output is taken.
+Queued bytes are counted per stream and per connection, and bounded by the limits.
 
-No asyncio, socket or clock here, and nothing about gRPC methods.
+Not here: asyncio, sockets, clocks and gRPC methods.
 """
 
 from __future__ import annotations
@@ -58,14 +57,14 @@ if TYPE_CHECKING:
 _data_head = frames.HEAD.pack
 
 FRAME_BYTES_SENT_MAX = 65_536
-"""Longer frames are not sent, whatever the peer accepts: what does not fit one waits in a queue for its turn."""
+"""The largest frame sent, whatever the peer allows; larger messages are queued and interleaved."""
 
 
 class OutStream:
-    """A stream's sending half: its window and what waits for it.
+    """The sending half of a stream: its flow control window and send queue.
 
-    Invariant: ``buffered_bytes`` is the sum of ``_queue``; a stream with data, window and no end sent is in its
-    machine's ``_ready``.
+    Invariants: ``buffered_bytes`` is the total size of ``_queue``; an unfinished stream with queued data and an open
+    window is in its connection's ``_ready``.
     """
 
     __slots__ = ("_queue", "_tail", "buffered_bytes", "send_window", "stream_id")
@@ -79,15 +78,15 @@ class OutStream:
         self._tail: bytes | None = None  # whole frames that end the stream, sent after the queue
 
     def after_pump(self) -> None:
-        """Called when some of the queue went out."""
+        """Called after some queued data was sent."""
 
 
 class Machine:
-    """The part of an HTTP/2 connection that client and server share: frames, windows, queues, limits.
+    """The base class of client and server connections: frames, windows, queues and limits.
 
     Args:
-        limits: bounds of the connection.
-        clock: monotonic seconds, read for rare frames only.
+        limits: the connection's limits.
+        clock: returns monotonic seconds; read only for rare frames.
     """
 
     __slots__ = (
@@ -137,7 +136,7 @@ class Machine:
         self._last_stream_id = 0
         # sending
         self._send_window = WINDOW_DEFAULT
-        self._window_granted = WINDOW_DEFAULT  # all the window the peer ever gave: granted - window = DATA bytes sent
+        self._window_granted = WINDOW_DEFAULT  # total window ever granted: granted - window = DATA bytes sent
         self._peer_window = WINDOW_DEFAULT
         self._peer_frame_max = FRAME_BYTES_DEFAULT
         self._fast_max = FRAME_BYTES_DEFAULT - 5
@@ -151,10 +150,10 @@ class Machine:
         self._block_stream = 0
         self._block_flags = 0
         self._continuations = 0
-        # counters of the limits
+        # abuse counters
         self._data_frames = 0
         self._idle_frames = 0
-        self._expected_acks = 1  # of our SETTINGS, and of pings sent since
+        self._expected_acks = 1  # for our SETTINGS and any later pings
         self._started_at = clock()
         self._resets = TokenBucket(limits.reset_burst, limits.resets_per_second)
         self._settings_frames = TokenBucket(limits.settings_burst, limits.settings_per_second)
@@ -162,19 +161,19 @@ class Machine:
         self.greeted = False
         """Whether the peer's first SETTINGS has arrived."""
         self.closing = False
-        """Nothing more is read; the shell sends what is left and closes the transport."""
+        """Whether reading has stopped; the shell flushes the output and closes the transport."""
         self.fault: PeerFaultError | None = None
-        """The rule that the peer broke, if that ended the connection."""
+        """The peer's protocol violation, if one ended the connection."""
         self.bytes_received = 0
 
     # -- for the shell -------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Take bytes from the peer. Never raises for what they are."""
+        """Process bytes from the peer. Never raises on bad input."""
         raise NotImplementedError
 
     def output(self) -> list[bytes | memoryview]:
-        """Return what is to be sent now and forget it."""
+        """Return and clear the pending output."""
         if self._ready and not self._paused:
             self._pump()
         out = self._out
@@ -191,7 +190,7 @@ class Machine:
         return b"".join(parts)
 
     def after_output(self) -> None:
-        """Tell streams whose queue moved; to be called after the output was handed to the transport."""
+        """Notify the streams whose queues advanced. Call after passing the output to the transport."""
         pumped = self._pumped
         if pumped:
             self._pumped = []
@@ -199,19 +198,19 @@ class Machine:
                 stream.after_pump()
 
     def pause(self) -> None:
-        """The transport is full: data waits in the streams from now on."""
+        """Queue further data on its streams, because the transport's buffer is full."""
         self._paused = True
         self._fast_max = -1
 
     def resume(self) -> None:
-        """The transport has room again."""
+        """Resume sending after the transport's buffer has drained."""
         self._paused = False
         self._set_fast_max()
         self._wake()
 
     @property
     def stream_count(self) -> int:
-        """Streams that are open now."""
+        """The number of open streams."""
         return len(self._streams)
 
     def _schedule(self) -> None:
@@ -225,7 +224,7 @@ class Machine:
     # -- ending --------------------------------------------------------------------------------------------------------
 
     def connection_failed(self, reason: str) -> None:
-        """The transport is gone: end every stream."""
+        """End every stream after the transport was lost."""
         self.closing = True
         self._end_streams(reason)
 
@@ -234,7 +233,7 @@ class Machine:
         self._queued_bytes = 0
 
     def _fail(self, fault: PeerFaultError) -> None:
-        """End the connection because the peer broke its rules."""
+        """Close the connection after a protocol violation by the peer."""
         if self.closing:
             return
         self.fault = fault
@@ -283,7 +282,7 @@ class Machine:
             self._ready[stream.stream_id] = stream
 
     def _send_tail(self, stream: OutStream, tail: bytes) -> None:
-        """Send whole frames after all data of the stream; they end our half."""
+        """Send the frames that end our half of the stream, after its queued data."""
         if stream.buffered_bytes:
             stream._tail = tail
         else:
@@ -297,7 +296,7 @@ class Machine:
         self._out.append(tail)
 
     def _tail_sent(self, stream: OutStream) -> None:
-        """Our half of the stream has ended on the wire."""
+        """Called once the frames that end our half of the stream are in the output."""
 
     def _forget_queue(self, stream: OutStream) -> None:
         self._queued_bytes -= stream.buffered_bytes
@@ -307,7 +306,7 @@ class Machine:
         self._ready.pop(stream.stream_id, None)
 
     def _pump(self) -> None:
-        """Make frames of queued data, round robin, as far as windows allow and at most ``pump_bytes``."""
+        """Frame queued data round robin, up to the flow control windows and ``pump_bytes``."""
         ready = self._ready
         out = self._out
         budget = self.limits.pump_bytes
@@ -348,10 +347,10 @@ class Machine:
     # -- receiving: what both roles do alike ---------------------------------------------------------------------------
 
     def _take_data(self, size: int) -> None:
-        """Count received DATA bytes against the connection's window and give them back in large steps.
+        """Charge received DATA to the connection window, and replenish the window in large steps.
 
         Raises:
-            PeerFaultError: the peer sent more than its window.
+            PeerFaultError: the peer exceeded the window.
         """
         unacked = self._recv_unacked + size
         if unacked > self._recv_window:
@@ -362,10 +361,10 @@ class Machine:
         self._recv_unacked = unacked
 
     def _idle_frame(self) -> None:
-        """Count a frame that carries no work.
+        """Count a frame that does no useful work, for flood protection.
 
         Raises:
-            PeerFaultError: too many of them.
+            PeerFaultError: the peer sent too many such frames.
         """
         self._idle_frames += 1
         work = self._last_stream_id // 2 + self._data_frames
@@ -374,7 +373,7 @@ class Machine:
             raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames without work")
 
     def _ack(self) -> None:
-        """Count an acknowledgement; one that nobody waits for is a frame without work."""
+        """Count an acknowledgement; an unsolicited one counts as an idle frame."""
         if self._expected_acks:
             self._expected_acks -= 1
         else:
@@ -386,19 +385,19 @@ class Machine:
         self._wake()
 
     def _reset_counted(self) -> None:
-        """Count a stream that was reset, by the peer or because of it.
+        """Count a stream reset that the peer sent or caused.
 
         Raises:
-            PeerFaultError: too many of them.
+            PeerFaultError: the reset rate limit is exceeded.
         """
         if not self._resets.take(self._clock()):
             raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too many stream resets")
 
     def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        """Handle one frame, the slow way.
+        """Handle one frame on the slow path.
 
         Raises:
-            PeerFaultError: the connection cannot go on.
+            PeerFaultError: a connection error.
         """
         if self._block_parts is not None and kind != CONTINUATION:
             raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "header block interrupted")
@@ -436,7 +435,7 @@ class Machine:
             self._stream_fault(fault)
 
     def _stream_fault(self, fault: StreamFaultError) -> None:
-        """Reset a stream because the peer broke its rules."""
+        """Reset a stream after a protocol violation by the peer."""
         raise NotImplementedError
 
     def _frame_data(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -476,7 +475,7 @@ class Machine:
             self._gate()
 
     def _gate(self) -> None:
-        """A state that the fast paths depend on changed."""
+        """Enable or disable the fast paths after a state change."""
 
     def _frame_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         parts = self._block_parts
@@ -580,7 +579,7 @@ class Machine:
         self._gate()
 
     def _on_settings(self, values: Mapping[int, int]) -> None:
-        """Take the settings that only one role minds."""
+        """Apply the settings that are specific to the client or server."""
 
     def _frame_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
@@ -595,10 +594,10 @@ class Machine:
         self._on_ping()
 
     def _on_ping(self) -> None:
-        """A ping was answered; enforce the limits on pings."""
+        """Enforce the ping rate limits after acknowledging a ping."""
 
     def _on_ping_ack(self, payload: bytes) -> None:
-        """One of our pings was answered."""
+        """Handle the acknowledgement of one of our pings."""
 
     def _frame_goaway(self, stream_id: int, payload: bytes) -> None:
         if stream_id:

@@ -1,9 +1,9 @@
-"""A request that is not gRPC, on a connection that may carry gRPC too: a body comes in, headers and a body go out.
+"""A non-gRPC request on an HTTP/2 connection that may also carry gRPC.
 
-The stream ends with the answer. If the request is not complete by then, the client is told to send no more of it
-(RFC 9113 8.1). A call and its connection are one machine, as in :mod:`~kvserver.wire.responses`.
+The stream ends with the response. If the request is still incomplete, RST_STREAM asks the client to stop sending (RFC
+9113 8.1). A call and its connection form one state machine, as in :mod:`~kvserver.wire.responses`.
 
-Not here: which requests these are (``request_heads``), and what they mean.
+Not here: recognizing these requests (``request_headers``) and interpreting them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _head = frames.HEAD.pack
 
 
 class HttpCall(OutStream):
-    """One request; to its handler an :class:`~kvserver.wire.handlers.HttpStream`. Hot: one object a request."""
+    """One request; its handler's :class:`~kvserver.wire.handlers.HttpStream`. Hot path: one object per request."""
 
     __slots__ = (
         "_conn",
@@ -46,22 +46,22 @@ class HttpCall(OutStream):
         self._quiet_since: float | None = None
         self._recv_window = conn.limits.stream_window_bytes
         self.closed = False
-        """Nothing more can be sent: answered, reset, or the connection is gone."""
+        """Whether the stream is finished, reset or disconnected, so that nothing can be sent."""
 
     # -- for the connection --------------------------------------------------------------------------------------------
 
     def begin(self, head: HttpHead) -> None:
-        """Make the handler."""
+        """Create the handler."""
         try:
             self._handler = head.factory(self, self._conn.peer, self._conn.peer_name)
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(error)
 
     def receive(self, payload: bytes, size: int, end_stream: bool) -> None:
-        """Take a DATA frame of ``size`` bytes, padding included.
+        """Process a DATA frame of ``size`` bytes, including padding.
 
         Raises:
-            StreamFaultError: the client broke the rules of the stream, or a limit.
+            StreamFaultError: the client violated the protocol or a limit.
         """
         if self._half_closed:
             raise StreamFaultError(self.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
@@ -73,14 +73,14 @@ class HttpCall(OutStream):
             self._missing_bytes -= len(payload)
             if self._missing_bytes < 0 or (end_stream and self._missing_bytes):
                 raise StreamFaultError(
-                    self.stream_id, ErrorCode.PROTOCOL_ERROR, "the body is not of its content-length"
+                    self.stream_id, ErrorCode.PROTOCOL_ERROR, "the body does not match content-length"
                 )
         handler = self._handler
         if handler is None or self.closed:
             return
         try:
             handler.on_body(payload, end_stream)
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(error)
         if end_stream or self.closed:
             if self._held_bytes:
@@ -99,26 +99,26 @@ class HttpCall(OutStream):
             self._recv_window = limit
 
     def on_tick(self, now: float) -> None:
-        """Reset a unary request whose body has stopped coming."""
+        """Reset a unary request whose body has stalled."""
         if self._half_closed or self._handler is None or self._handler.is_stream:
             return
-        if self._quiet_since is None or self._conn._paused:  # nothing is read during a pause
+        if self._quiet_since is None or self._conn._paused:  # nothing is read while paused
             self._quiet_since = now
         elif now - self._quiet_since > HTTP_BODY_PAUSE_SECONDS:
             self._conn._reset_stream(self.stream_id, ErrorCode.CANCEL)
 
     def after_pump(self) -> None:
-        """Tell the handler when the queue is empty."""
+        """Notify the handler when the send queue is empty."""
         if self._handler is not None and not self.buffered_bytes:
             self._guard(self._handler.on_drained)
 
     def stop(self, *, only_if_endless: bool = False) -> None:
-        """End the request because the server stops."""
+        """End the request because the server is shutting down."""
         if self._handler is not None and (self._handler.is_endless or not only_if_endless):
             self._guard(self._handler.stop)
 
     def lost(self) -> None:
-        """The stream was reset or its connection is gone."""
+        """Handle a stream reset or a lost connection."""
         handler = self._handler
         self._conn._forget_queue(self)
         self._close()
@@ -138,7 +138,7 @@ class HttpCall(OutStream):
     def _guard(self, call: Callable[[], None]) -> None:
         try:
             call()
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(error)
 
     def _handler_failed(self, error: Exception) -> None:
@@ -149,7 +149,7 @@ class HttpCall(OutStream):
     # -- for the handler -----------------------------------------------------------------------------------------------
 
     def respond(self, block: bytes, body: bytes) -> None:
-        """Send a whole answer."""
+        """Send a complete response."""
         conn = self._conn
         size = len(body)
         if (
@@ -177,13 +177,13 @@ class HttpCall(OutStream):
             conn._wake()
 
     def send_head(self, block: bytes) -> None:
-        """Send the headers of an answer."""
+        """Send the response headers."""
         if not self.closed:
             self._conn._append_headers(frames.header_frames(self.stream_id, block, end_stream=False))
             self._conn._wake()
 
     def send_body(self, pieces: Iterable[bytes]) -> None:
-        """Queue more of the answer's body."""
+        """Queue more of the response body."""
         if self.closed:
             return
         conn = self._conn
@@ -196,7 +196,7 @@ class HttpCall(OutStream):
         conn._wake()
 
     def end(self) -> None:
-        """End the answer after what was sent."""
+        """End the response after the queued data."""
         if self.closed:
             return
         self._close()

@@ -1,4 +1,4 @@
-"""The bounds of one connection as a value; defaults and reasons are in :mod:`kvserver.limits`."""
+"""Per-connection limits; the defaults and their rationale are in :mod:`kvserver.limits`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from kvserver import limits
 
 
 class WireLimits(NamedTuple):
-    """Bounds of a connection. Units stand last in the names.
+    """The limits of one connection. Each name ends with its unit.
 
     Attributes:
-        streams_max: streams open at once; announced to the peer unless it is the default.
+        streams_max: the maximum number of concurrent streams; advertised to the peer unless it is the default.
     """
 
     message_bytes_max: int = limits.WIRE_MESSAGE_BYTES_MAX
@@ -42,7 +42,7 @@ class WireLimits(NamedTuple):
 
 
 class TokenBucket:
-    """So many events at once, and so many a second. The caller supplies the time."""
+    """A token bucket rate limiter. The caller supplies the time."""
 
     __slots__ = ("_burst", "_rate", "_tokens", "_updated")
 
@@ -53,7 +53,7 @@ class TokenBucket:
         self._updated: float | None = None
 
     def take(self, now: float) -> bool:
-        """Count one event at ``now`` seconds; return whether it is within the limit."""
+        """Take one token at time ``now``; return whether one was available."""
         if self._updated is not None:
             self._tokens = min(self._burst, self._tokens + (now - self._updated) * self._rate)
         self._updated = now

@@ -15,7 +15,7 @@ from kvserver.errors import Code
 from kvserver.wire.errors import GrpcError
 
 PREFIX = Struct(">BI")
-"""A message's five bytes: compressed flag and length."""
+"""The 5-byte message prefix: compressed flag and length."""
 
 _UNITS = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
@@ -23,12 +23,12 @@ _PLAIN = [bytes([byte]) if 0x20 <= byte <= 0x7E and byte != 0x25 else b"%%%02X" 
 
 
 def frame_message(message: bytes) -> bytes:
-    """Return the message behind its five-byte prefix."""
+    """Return the message with its 5-byte prefix."""
     return PREFIX.pack(0, len(message)) + message
 
 
 def encode_status_message(text: str, bytes_max: int = 1 << 30) -> bytes:
-    """Return ``text`` percent-encoded for the ``grpc-message`` trailer, cut at a character to at most ``bytes_max``."""
+    """Percent-encode ``text`` for ``grpc-message``, truncated to ``bytes_max`` at a character boundary."""
     if text.isascii() and text.isprintable() and "%" not in text:
         return text[:bytes_max].encode()
     out = bytearray()
@@ -41,19 +41,19 @@ def encode_status_message(text: str, bytes_max: int = 1 << 30) -> bytes:
 
 
 def decode_status_message(value: bytes) -> str:
-    """Return the text of a ``grpc-message`` trailer; damaged encodings are kept as they are."""
+    """Decode a ``grpc-message`` trailer; invalid escapes are left unchanged."""
     if b"%" not in value:
         return value.decode("utf-8", "replace")
-    from urllib.parse import unquote_to_bytes  # few messages need it, and kvctl starts sooner without it
+    from urllib.parse import unquote_to_bytes  # rarely needed; the lazy import speeds up kvctl's start
 
     return unquote_to_bytes(value).decode("utf-8", "replace")
 
 
 def parse_timeout(value: bytes) -> float:
-    """Return the seconds of a ``grpc-timeout`` value such as ``b"250m"``.
+    """Parse a ``grpc-timeout`` value such as ``b"250m"`` into seconds.
 
     Raises:
-        ValueError: not one to eight digits and a unit.
+        ValueError: the value is not one to eight digits and a unit.
     """
     unit = _UNITS.get(value[-1:])
     digits = value[:-1]
@@ -83,15 +83,15 @@ def format_timeout(seconds: float) -> bytes:
 
 
 def encode_binary(value: bytes) -> bytes:
-    """Return a ``-bin`` metadata value as it goes on the wire: base64 without padding."""
+    """Encode a ``-bin`` metadata value as unpadded base64."""
     return b64encode(value).rstrip(b"=")
 
 
 def decode_binary(value: bytes) -> bytes:
-    """Return the bytes of a ``-bin`` metadata value, with or without padding; joined values are joined again.
+    """Decode a ``-bin`` metadata value, padded or not; comma-separated values stay comma-separated.
 
     Raises:
-        ValueError: not base64.
+        ValueError: the value is not base64.
     """
     try:
         return b",".join(b64decode(part + b"=" * (-len(part) % 4), validate=True) for part in value.split(b","))
@@ -100,10 +100,10 @@ def decode_binary(value: bytes) -> bytes:
 
 
 def _gunzip(data: bytes, bytes_max: int) -> bytes:
-    """Unpack a message, never more of it than is accepted.
+    """Decompress a message, stopping at the size limit.
 
     Raises:
-        GrpcError: not gzip, cut off, or larger than ``bytes_max``; in grpc-go's words.
+        GrpcError: the data is invalid, truncated, or larger than ``bytes_max``; messages match grpc-go's.
     """
     unpacker = zlib.decompressobj(16 + zlib.MAX_WBITS)
     try:
@@ -119,11 +119,11 @@ def _gunzip(data: bytes, bytes_max: int) -> bytes:
 
 
 class MessageAssembler:
-    """Cuts a stream's DATA payloads into messages.
+    """Reassembles gRPC messages from a stream's DATA payloads.
 
     Args:
-        bytes_max: largest message accepted.
-        gzip: whether the stream's encoding is gzip: messages with the compressed flag are unpacked.
+        bytes_max: the largest accepted message.
+        gzip: whether the stream's encoding is gzip, so that messages flagged as compressed are decompressed.
     """
 
     __slots__ = ("_bytes_max", "_gzip", "_needed", "_parts", "held_bytes")
@@ -134,14 +134,13 @@ class MessageAssembler:
         self._parts: list[bytes] = []
         self._needed = 5
         self.held_bytes = 0
-        """Bytes of an unfinished message, prefix included."""
+        """The buffered size of an incomplete message, including its prefix."""
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Take one DATA payload; return the messages that are whole now.
+        """Consume one DATA payload and yield the completed messages.
 
         Raises:
-            GrpcError: a compressed message without an encoding, a damaged one, or one above the limit; the stream
-                cannot go on.
+            GrpcError: a message is corrupt, too large, or compressed without an encoding; the stream must end.
         """
         held = self.held_bytes + len(data)
         if held < self._needed:

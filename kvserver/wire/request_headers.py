@@ -1,8 +1,8 @@
-"""Header blocks to what a server needs of them: the method, its metadata, a deadline, or why the call is refused.
+"""Parses request header blocks into the method, metadata and timeout, or a reason to reject the call.
 
-Clients repeat their header blocks, so heads are kept by the blocks' bytes; most calls find theirs without
-:class:`HeadReader`, in its ``blocks``. Where the connection has a router for them, requests with neither the content
-type nor a path of gRPC get an :class:`HttpHead`.
+Clients repeat their header blocks, so parsed heads are cached by block bytes, and most calls find theirs directly in
+:class:`HeadReader`'s ``blocks``. If the connection has an HTTP router, a request with neither a gRPC content type nor a
+gRPC path gets an :class:`HttpHead`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Metadata(Mapping[bytes, bytes]):
-    """Metadata by lower-case name; ``-bin`` values are decoded when read, of a repeated name the first counts."""
+    """Metadata by lower-case name. ``-bin`` values are decoded lazily; for a repeated name the first value wins."""
 
     __slots__ = ("_decoded", "_raw")
 
@@ -32,7 +32,7 @@ class Metadata(Mapping[bytes, bytes]):
         self._decoded: dict[bytes, bytes] = {}
 
     def __getitem__(self, name: bytes) -> bytes:
-        """Return a value; raises ``KeyError`` for a missing name and ``ValueError`` for a damaged ``-bin`` value."""
+        """Return a value; raise ``KeyError`` for a missing name and ``ValueError`` for an invalid ``-bin`` value."""
         if not name.endswith(b"-bin"):
             return self._raw[name]
         value = self._decoded.get(name)
@@ -50,7 +50,7 @@ class Metadata(Mapping[bytes, bytes]):
     @overload
     def get(self, name: bytes, default: T) -> bytes | T: ...
     def get(self, name: bytes, default: object = None) -> object:
-        """Return a value, or the default for a missing name. Hot: once a user's request, for the token."""
+        """Return a value, or the default. Hot path: called once per authenticated request, for the token."""
         value = self._raw.get(name)
         if value is None:
             return default
@@ -64,18 +64,18 @@ class Metadata(Mapping[bytes, bytes]):
 
 
 def _readable(raw: dict[bytes, bytes]) -> Mapping[bytes, bytes]:
-    """Return metadata for handlers: the dict itself if nothing has to be decoded, since each request looks into it."""
+    """Return the metadata for handlers: the plain dict, which is faster, unless values need decoding."""
     return Metadata(raw) if any(name.endswith(b"-bin") for name in raw) else raw
 
 
 class RoutedHead:
-    """What a request's header block said. Shared by all calls of a connection with the same block; never changed.
+    """A parsed request head. Immutable, and shared by all of a connection's calls with the same header block.
 
     Attributes:
         path: the method, such as ``b"/etcdserverpb.KV/Put"``.
-        metadata: the other headers by lower-case name, without those of HTTP/2 and gRPC.
-        timeout_seconds: the call's deadline from its start, if the client set one.
-        gzip: whether messages with the compressed flag are gzip's.
+        metadata: the custom metadata by lower-case name, excluding HTTP/2 and gRPC headers.
+        timeout_seconds: the call's timeout, if the client set one.
+        gzip: whether messages flagged as compressed use gzip.
     """
 
     __slots__ = ("gzip", "handler", "metadata", "path", "refusal", "route", "timeout_seconds")
@@ -99,7 +99,7 @@ class RoutedHead:
         self.handler: UnaryHandler | None = None if refusal else route.handler
 
     def with_timeout(self, timeout: bytes) -> RoutedHead:
-        """Return the head with a timeout; a malformed one becomes its refusal."""
+        """Return a copy with this timeout; a malformed timeout makes the copy a rejection."""
         try:
             return RoutedHead(
                 self.path, self.metadata, parse_timeout(timeout), self.route, self.refusal, gzip=self.gzip
@@ -110,11 +110,11 @@ class RoutedHead:
 
 
 class HttpHead(RoutedHead):
-    """The head of a request that is not gRPC.
+    """The head of a non-gRPC request.
 
     Attributes:
-        factory: begins a request.
-        body_bytes: the ``content-length``, if there is one.
+        factory: creates the request's handler.
+        body_bytes: the ``content-length``, if present.
     """
 
     __slots__ = ("_fields", "_router", "body_bytes", "factory")
@@ -127,17 +127,17 @@ class HttpHead(RoutedHead):
         self.factory: HttpFactory = router(fields)
 
     def with_timeout(self, timeout: bytes) -> HttpHead:
-        """Return the head with a ``grpc-timeout``, which is a header like any other here."""
+        """Return a copy with a ``grpc-timeout``, which is an ordinary header here."""
         return HttpHead((*self._fields, (TIMEOUT, timeout)), self.body_bytes, self._router, self.route)
 
 
 class HeadReader:
-    """Reads the header blocks of one connection.
+    """Parses the request header blocks of one connection.
 
     Args:
         routes: the server's methods.
-        limits: bounds of the connection.
-        http: routes the requests that are not gRPC; without it they are refused.
+        limits: the connection's limits.
+        http: routes non-gRPC requests; without it they are rejected.
     """
 
     __slots__ = ("_decoder", "_heads", "_http", "_list_bytes_max", "_routes", "blocks")
@@ -147,15 +147,15 @@ class HeadReader:
         self._routes = routes
         self._list_bytes_max = limits.header_list_bytes_max
         self.blocks: dict[bytes, RoutedHead] = {}
-        """Heads by the bytes of blocks that mean the same whenever they come."""
+        """Cached heads by block bytes, for blocks that leave the HPACK table unchanged."""
         self._heads: dict[tuple[Field, ...], RoutedHead] = {}
         self._decoder = HeaderDecoder(limits.header_block_bytes_max, self.blocks)
 
     def read(self, block: bytes) -> RoutedHead:
-        """Return the head of a block that is not in ``blocks``.
+        """Parse a block that is not cached in ``blocks``.
 
         Raises:
-            PeerFaultError: the block is not HPACK, or too large.
+            PeerFaultError: the block is invalid or too large.
         """
         recalled = self._decoder.recall(block)
         if recalled is not None:
@@ -185,10 +185,10 @@ class HeadReader:
         return head
 
     def _build(self, fields: tuple[Field, ...]) -> RoutedHead:
-        """Return the head of a decoded header list; what is wrong with it becomes its refusal."""
+        """Build the head for a decoded header list; any error is stored as its rejection."""
         refusal: tuple[int, str, bytes] | None = None
         if self._decoder.check_size(fields) > self._list_bytes_max:
-            refusal = (-ErrorCode.FRAME_SIZE_ERROR, "header list above the limit", b"")
+            refusal = (-ErrorCode.FRAME_SIZE_ERROR, "header list too large", b"")
             return RoutedHead(b"", Metadata({}), None, self._routes.unknown, refusal)
         pseudo: dict[bytes, bytes] = {}
         metadata: dict[bytes, bytes] = {}

@@ -1,7 +1,7 @@
-"""The bytes of answers: header blocks that are alike in all calls, and whole answers packed in one step.
+"""Response encoding: constant header blocks, and packers that build a whole response in one step.
 
-Answers never use HPACK's compression table, so a header has the same bytes in every call. A *head* here is the first
-word of a frame: its length and its kind.
+Responses never use HPACK's dynamic table, so a header has the same bytes in every call. A *head* here is the first word
+of a frame: its length and type.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ _ACCEPT_ENCODING = b"\x00\x14grpc-accept-encoding\x0didentity,gzip"
 INITIAL = _STATUS_200 + _CONTENT_TYPE
 """The headers before the first message."""
 TRAILERS_OK = b"\x00\x0bgrpc-status\x010"
-"""The headers after the last message of a call that went well."""
+"""The trailers of a successful call."""
 INITIAL_HEAD = len(INITIAL) << 8 | 1
 TRAILERS_HEAD = len(TRAILERS_OK) << 8 | 1
 
 Pack = Callable[..., bytes]
 
 pack_answer_start: Pack = Struct(f">IBI{len(INITIAL)}sIBIBI").pack
-"""Packs what comes before the message of a unary answer."""
+"""Packs the bytes before the message of a unary response."""
 pack_answer_end: Pack = Struct(f">IBI{len(TRAILERS_OK)}s").pack
-"""Packs what comes after it."""
+"""Packs the bytes after the message of a unary response."""
 pack_message_start: Pack = Struct(">IBIBI").pack
-"""Packs what comes before a message of a stream: the head of its DATA frame and gRPC's prefix."""
+"""Packs the bytes before a stream message: the DATA frame header and the gRPC prefix."""
 
 
 def make_answer_shape(size: int) -> Pack:
-    """Return what packs a whole unary answer with a message of ``size`` bytes."""
+    """Return a packer for a whole unary response with a message of ``size`` bytes."""
     return Struct(f">IBI{len(INITIAL)}sIBIBI{size}sIBI{len(TRAILERS_OK)}s").pack
 
 
@@ -45,7 +45,7 @@ def initial_frame(stream_id: int) -> bytes:
 
 
 def trailer_block(code: int, message: str) -> bytes:
-    """Return the headers that end a call with a status."""
+    """Return the trailers that end a call with this status."""
     block = _literal(b"grpc-status", b"%d" % code)
     if message:
         block += _literal(b"grpc-message", encode_status_message(message, WIRE_STATUS_MESSAGE_BYTES_MAX))
@@ -53,12 +53,12 @@ def trailer_block(code: int, message: str) -> bytes:
 
 
 def refusal_block(code: int, message: str, extra: bytes) -> bytes:
-    """Return the only headers of the answer to a request that no handler gets.
+    """Return the trailers-only response for a request that is rejected before reaching a handler.
 
     Args:
-        code: the status.
-        message: its text.
-        extra: an HTTP status such as ``b"415"``; ``b"encoding"`` to say which encodings would do; or nothing.
+        code: the gRPC status code.
+        message: the status message.
+        extra: an HTTP status such as ``b"415"``, ``b"encoding"`` to list the accepted encodings, or empty.
     """
     status = _literal(b":status", extra) if extra[:1] == b"4" else _STATUS_200
     block = status + _CONTENT_TYPE + trailer_block(code, message)
@@ -66,13 +66,13 @@ def refusal_block(code: int, message: str, extra: bytes) -> bytes:
 
 
 def http_block(status: int, fields: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Return the headers of an answer that is not gRPC; names are in lower case."""
+    """Return the header block of a non-gRPC response; names must be lower case."""
     first = _STATUS_200 if status == 200 else _literal(b":status", b"%d" % status)
     return first + b"".join(_literal(name, value) for name, value in fields)
 
 
 def content_length_field(size: int) -> bytes:
-    """Return a ``content-length`` to put behind a block."""
+    """Return a ``content-length`` field to append to a block."""
     digits = b"%d" % size
     return b"\x0f\x0d%c%b" % (len(digits), digits)
 

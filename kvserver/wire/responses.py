@@ -1,9 +1,9 @@
-"""The answering half of the server role: ``respond`` and ``fail`` for unary calls, an object for each streaming call.
+"""The response side of a server connection: ``respond`` and ``fail`` for unary calls, and streaming call objects.
 
-A plain unary call has no object of its own: :meth:`AnsweringConnection.respond` finds its route in ``_streams`` and
-packs the whole answer in one step. What the entries of ``_streams`` mean is told in
-:mod:`~kvserver.wire.server_connection`, the half that reads requests. Calls and their connection are one machine, so
-they use each other's underscored names.
+A fast-path unary call has no object of its own: :meth:`RespondingConnection.respond` finds its route in ``_streams``
+and packs the whole response in one step. :mod:`~kvserver.wire.server_connection`, the request side, documents the
+entries of ``_streams``. Calls and their connection form one state machine, so they access each other's private
+attributes.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ from kvserver.wire.response_encoding import (
 from kvserver.wire.routes import Route
 
 _answer_shapes: dict[int, Pack] = {}
-"""By message length: packs a whole unary answer in one call. Filled as needed for short messages.
+"""Packers for a whole unary response, by message length. Filled lazily for short messages.
 
-It is defined here because Python 3.11 calls methods of imported names more slowly, which costs 2 % of a small call.
+Defined here because Python 3.11 calls methods of imported names more slowly, which costs 2% of a small call.
 """
 _ANSWER_SHAPE_BYTES_MAX = 1024
 
 _TABLE_BYTES_DEFAULT = 4096
 _TABLE_EMPTY = b"\x20"
-"""The size update that says: the table is empty from now on."""
+"""The HPACK dynamic table size update to zero."""
 
 
 class _TableNews(Enum):
-    """Whether the client still has to be told that the compression table of answers got smaller."""
+    """Whether the dynamic table size update for responses is still to be sent to the client."""
 
     DUE = 1
     TOLD = 2
@@ -70,7 +70,7 @@ class UnaryCall(OutStream):
         self.answered = False
 
     def partial_bytes(self) -> int:
-        """Bytes held of a request that has not ended."""
+        """Return the buffered size of an incomplete request."""
         held = self.assembler.held_bytes if self.assembler is not None else 0
         return held if self.message is None else held + len(self.message)
 
@@ -100,16 +100,16 @@ class StreamingCall(OutStream):
         self.closed = False
         self.handler: StreamHandler | None = None
         self.assembler: MessageAssembler | None = MessageAssembler(conn.limits.message_bytes_max, gzip=head.gzip)
-        """Present while messages may come: neither half has ended."""
+        """Set while messages can arrive: neither side has ended the stream."""
         self.recv_window = conn.limits.stream_window_bytes
         self._headers_sent = False
         self.half_closed = False
-        """Whether the client has ended its half."""
+        """Whether the client has half-closed the stream."""
         self._finished = False
         self._above_high_water = False
 
     def partial_bytes(self) -> int:
-        """Bytes held of an unfinished message."""
+        """Return the buffered size of an incomplete message."""
         return self.assembler.held_bytes if self.assembler is not None else 0
 
     def send(self, message: bytes) -> None:
@@ -137,10 +137,10 @@ class StreamingCall(OutStream):
             conn._wake()
 
     def send_alike(self, start: bytes, middles: list[bytes], end: bytes) -> None:
-        """Send a message for each of ``middles``: ``start``, the middle, ``end``.
+        """Send one message for each of ``middles``: ``start + middle + end``.
 
-        Hot: "watch, 1,000 watchers". Messages of one length have all but their middle in common, their frames' heads
-        included, so that one join puts them together.
+        Hot path: "watch, 1,000 watchers". Messages of equal length differ only in the middle, including their frame
+        headers, so one join builds them all.
         """
         conn = self.conn
         for length, run in groupby(middles, len):
@@ -168,7 +168,7 @@ class StreamingCall(OutStream):
                 conn._wake()
 
     def send_in_parts(self, *parts: bytes) -> None:
-        """Send one message that is so large that its parts are not copied to one piece."""
+        """Send one large message in parts, without joining them."""
         self._send_slowly(*parts)
 
     def _send_slowly(self, *message: bytes) -> None:
@@ -187,7 +187,7 @@ class StreamingCall(OutStream):
             self._above_high_water = True
 
     def finish(self, code: int = 0, message: str = "") -> None:
-        """End the call after what was sent. Does nothing when the stream is closed."""
+        """End the call after the queued messages. Does nothing if the stream is closed."""
         if self.closed:
             return
         self.closed = True
@@ -206,12 +206,12 @@ class StreamingCall(OutStream):
         conn._send_tail(self, tail)
 
     def reset(self, code: int = ErrorCode.CANCEL) -> None:
-        """End the call at once, dropping what is queued."""
+        """Reset the stream immediately, discarding queued data."""
         if not self.closed or self.buffered_bytes:
             self.conn._reset_stream(self.stream_id, code)
 
     def after_pump(self) -> None:
-        """Tell the handler that the queue has drained."""
+        """Notify the handler once the queue has drained to the low-water mark."""
         if (
             self._above_high_water
             and self.buffered_bytes <= self.conn.limits.low_water_bytes
@@ -222,7 +222,7 @@ class StreamingCall(OutStream):
             self.conn._guard(self, self.handler.on_drained)
 
     def lost(self, code: int) -> None:
-        """The stream was reset or its connection is gone."""
+        """Handle a stream reset or a lost connection."""
         if not self._finished:
             self.route.count(code)
         if not self.closed:
@@ -232,9 +232,9 @@ class StreamingCall(OutStream):
 
 
 class AnsweringConnection(Machine):
-    """The half of a server's connection that its handlers and calls use: answers, and what happens to calls.
+    """The half of a server connection that sends responses and ends calls.
 
-    To handlers of unary calls it is a :class:`~kvserver.wire.handlers.Responder`.
+    It implements :class:`~kvserver.wire.handlers.Responder` for unary handlers.
     """
 
     __slots__ = ("_answers", "_partial_bytes", "_table_news", "_unheard", "peer", "peer_name")
@@ -244,14 +244,14 @@ class AnsweringConnection(Machine):
         self.peer = ""
         """The client's address, such as "127.0.0.1:1234"."""
         self.peer_name = ""
-        """The common name in the client's certificate, which the handshake has verified; empty when there is none."""
+        """The common name of the client's verified certificate; empty if there is none."""
         self._answers = 0
         self._partial_bytes = 0
         self._table_news: _TableNews | None = None
         self._unheard: dict[int, None] = {}
 
     def respond(self, stream_id: int, message: bytes) -> None:
-        """Answer a unary call with a message and status 0; nothing when the stream is gone. Hot: "h2load 10x100"."""
+        """Respond to a unary call with a message and status OK, unless it is closed. Hot path: "h2load 10x100"."""
         route = self._streams.pop(stream_id, None)
         size = len(message)
         window = self._send_window - size - 5
@@ -292,7 +292,7 @@ class AnsweringConnection(Machine):
             self._wake()
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
-        """Answer a unary call with a message so large that it is not copied to one piece."""
+        """Respond to a unary call with a large message in parts, without joining them."""
         self._respond_slowly(stream_id, self._streams.pop(stream_id, None), *parts)
 
     def _respond_slowly(self, stream_id: int, entry: object, *message: bytes) -> None:
@@ -303,7 +303,7 @@ class AnsweringConnection(Machine):
         if call is None:
             return
         if self._queued_bytes > self.limits.queued_bytes_max:
-            self._fail_call(call, Code.RESOURCE_EXHAUSTED, "grpc: the client does not read its answers", heard=True)
+            self._fail_call(call, Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses", heard=True)
             return
         call.answered = True
         call.route.ok += 1
@@ -315,8 +315,8 @@ class AnsweringConnection(Machine):
         """Send or queue a message."""
         size = sum(map(len, parts))
         if size > self._peer_frame_max:
-            # Piece by piece: a copy of tens of megabytes to put five bytes in front would hold the loop. And all to the
-            # queue, however small the pieces are: so much is not for one write.
+            # Do not join the parts: copying tens of megabytes to prepend five bytes would block the loop. Queue even
+            # small parts, since the total is too large for one write.
             self._queue_data(stream, PREFIX.pack(0, size))
             for part in parts:
                 if part:
@@ -326,8 +326,8 @@ class AnsweringConnection(Machine):
         else:
             self._send_data(stream, frame_message(b"".join(parts)))
 
-    # This side never uses the compression table for what it sends. A client that makes the table smaller than HTTP/2's
-    # default has to be told in the next header block (RFC 7541 4.2), whichever stream that is of.
+    # Responses never use the dynamic table. But if a client shrinks the table below HTTP/2's default, the next header
+    # block on any stream must start with a size update (RFC 7541 4.2).
 
     def _on_settings(self, values: Mapping[int, int]) -> None:
         if values.get(frames.SETTINGS_HEADER_TABLE_SIZE, _TABLE_BYTES_DEFAULT) < _TABLE_BYTES_DEFAULT:
@@ -355,7 +355,7 @@ class AnsweringConnection(Machine):
             self._out.append(tail)
 
     def _answerable(self, stream_id: int) -> UnaryCall | None:
-        """Return the unary call that still wants its answer."""
+        """Return the unary call if it still awaits its response."""
         entry = self._streams.get(stream_id)
         if isinstance(entry, Route):
             call = self._streams[stream_id] = UnaryCall(self, stream_id, entry, None)
@@ -369,7 +369,7 @@ class AnsweringConnection(Machine):
         return None
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
-        """Answer a unary call with a status other than 0. Does nothing when the stream is gone."""
+        """Respond to a unary call with an error status. Does nothing if the stream is closed."""
         entry = self._streams.get(stream_id)
         if isinstance(entry, Route):
             del self._streams[stream_id]
@@ -386,7 +386,7 @@ class AnsweringConnection(Machine):
             self._fail_call(call, code, message, heard=call.assembler is None)
 
     def _fail_call(self, call: UnaryCall, code: int, message: str, *, heard: bool) -> None:
-        """Answer a call that is off the hot path; ``heard``: the client has ended its half."""
+        """Fail a call that is off the fast path; ``half_closed`` is whether the client has finished sending."""
         call.answered = True
         call.route.count(code)
         self._answers += 1
@@ -403,7 +403,7 @@ class AnsweringConnection(Machine):
             self._remember_unheard(stream.stream_id)
 
     def _remember_unheard(self, stream_id: int) -> None:
-        """Note a closed stream on which the client may still send."""
+        """Record a closed stream on which the client may still send frames."""
         unheard = self._unheard
         unheard[stream_id] = None
         if len(unheard) > 2 * self.limits.streams_max:
@@ -416,7 +416,7 @@ class AnsweringConnection(Machine):
         return call
 
     def _drop_partial(self, stream: UnaryCall | StreamingCall) -> None:
-        """Forget the unfinished message of a stream that will take no more."""
+        """Discard the incomplete message of a stream that accepts no more data."""
         if stream.assembler is not None:
             self._partial_bytes -= stream.partial_bytes()
             stream.assembler = None
@@ -426,11 +426,11 @@ class AnsweringConnection(Machine):
     def _guard(self, stream: StreamingCall, call: Callable[..., None], *args: bytes) -> None:
         try:
             call(*args)
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(stream.stream_id, error)
 
     def _handler_failed(self, stream_id: int, error: Exception) -> None:
-        """A handler raised: end its call; the connection goes on."""
+        """End the call of a handler that raised; the connection stays open."""
         code, text = (error.code, error.message) if isinstance(error, KvError) else (Code.INTERNAL, "internal error")
         if not isinstance(error, KvError):
             self._report(error)
@@ -441,10 +441,10 @@ class AnsweringConnection(Machine):
             self.fail(stream_id, code, text)
 
     def _report(self, error: Exception) -> None:
-        """A handler raised something that is not a :class:`KvError`; the shell logs it."""
+        """Report a handler exception other than :class:`KvError`; the shell logs it."""
 
     def _reset_stream(self, stream_id: int, code: int) -> None:
-        """Reset a stream from our side, dropping what is queued."""
+        """Reset a stream locally, discarding queued data."""
         stream = self._streams.pop(stream_id, None)
         self._out.append(frames.rst_stream(stream_id, code))
         self._remember_unheard(stream_id)
@@ -453,7 +453,7 @@ class AnsweringConnection(Machine):
             self._wake()
 
     def _lose(self, stream: object, code: int) -> None:
-        """End a stream that has left ``_streams`` without an answer."""
+        """Clean up a stream that was removed from ``_streams`` without a response."""
         if isinstance(stream, Route):
             stream.count(code)
         elif isinstance(stream, RoutedHead):

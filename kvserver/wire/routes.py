@@ -1,6 +1,6 @@
-"""Which methods a server has, and how often each was called.
+"""A server's method table and per-method call counters.
 
-Hot: a :class:`Route` counts each call. Nothing of a connection here.
+Hot path: a :class:`Route` counts every call. Not here: connection state.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from kvserver.errors import Code
 from kvserver.wire.handlers import StreamMethod, UnaryMethod
 
 CALLERS_COUNTED_MAX = 32
-"""Callers that are counted apart; what clients send must not grow the server's memory."""
+"""The most callers with separate counters, so that clients cannot grow the server's memory."""
 
 
 class Route:
-    """One method of a server with its counters. Hot: the entry of a plain unary call in ``_streams``."""
+    """A server method and its counters. Hot path: the ``_streams`` entry of a fast-path unary call."""
 
     __slots__ = (
         "caller",
@@ -32,17 +32,17 @@ class Route:
     def __init__(self, path: bytes, method: UnaryMethod | StreamMethod | None, caller: bytes = b"") -> None:
         self.path = path
         self.caller = caller
-        """Whose calls are counted here; empty for all that are not counted apart."""
+        """The caller whose calls are counted here; empty for all callers without separate counters."""
         self.handler = method.handler if isinstance(method, UnaryMethod) else None
         self.factory = method.factory if isinstance(method, StreamMethod) else None
         self.endless = isinstance(method, StreamMethod) and method.endless
         self.ok = 0
-        """Calls answered with status 0."""
+        """Calls that ended with status OK."""
         self.failed: dict[int, int] = {}
-        """Calls ended otherwise, by status code; a call whose client went away counts as CANCELLED."""
+        """Failed calls by status code; a client disconnect counts as CANCELLED."""
         self.messages_received = 0
         self.messages_sent = 0
-        """Messages of streaming calls; those of unary calls follow from the numbers of calls."""
+        """Counted for streaming calls only; unary message counts follow from the call counts."""
 
     def count(self, code: int) -> None:
         """Count a call that ended with ``code``."""
@@ -53,11 +53,11 @@ class Route:
 
 
 class Routes:
-    """The methods of a server by path; made once, shared by its connections.
+    """A server's methods by path, built once and shared by its connections.
 
     Args:
         methods: the handlers.
-        caller_header: the header whose values are counted apart, by a route each: that costs a call nothing.
+        caller_header: a header whose values get separate routes, and so separate counters at no cost per call.
     """
 
     __slots__ = ("_by_path", "_caller_header", "_callers", "_methods", "_services", "unknown")
@@ -69,7 +69,7 @@ class Routes:
         self._callers: dict[bytes, dict[bytes, Route]] = {}
         self._services = {path[1:].rpartition(b"/")[0] for path in methods}
         self.unknown = Route(b"unknown/unknown", None)
-        """Counts calls of methods that the server does not have."""
+        """Counts calls to unknown methods."""
 
     def __iter__(self) -> Iterator[Route]:
         yield from self._by_path.values()
@@ -78,7 +78,7 @@ class Routes:
         yield self.unknown
 
     def get(self, path: bytes, metadata: Mapping[bytes, bytes]) -> Route | None:
-        """Return the method at exactly this path, as the caller's calls of it are counted."""
+        """Return the route for this exact path and caller, or None if the method is unknown."""
         caller = metadata.get(self._caller_header, b"") if self._caller_header else b""
         route = self._by_path.get(path)
         if not caller or route is None:
@@ -91,7 +91,7 @@ class Routes:
         return routes[path]
 
     def refusal(self, path: bytes) -> tuple[int, str]:
-        """Return code and text for a path without a method, in grpc-go's words."""
+        """Return grpc-go's status code and message for an unknown path."""
         text = path.decode("utf-8", "backslashreplace")
         service, slash, method = text[1:].rpartition("/")
         if not text.startswith("/") or not slash:

@@ -1,10 +1,10 @@
-"""The asyncio shell of the server role: sockets, the moment of writing, timers.
+"""The gRPC server's asyncio shell: sockets, write batching and timers.
 
-One :class:`GrpcServer` is shared by all connections of a process. A connection writes once for all that a read
-produced; output made later (after a disk write) is collected over all connections and written in one loop callback, one
-``transport.write`` a connection. Small reads of several connections are gathered, too: first all are read, then all
-requests are handled, then all answers written. Each of the three has code and data that fill the processor's caches, so
-they cost less than if they took turns. One timer for all connections drives handshake, keep-alive and drain deadlines.
+One :class:`GrpcServer` is shared by all connections of a process. All output caused by one read goes into one write.
+Later output (after a disk write) is collected across connections and flushed in one loop callback, with one
+``transport.write`` per connection. Small reads from several connections are batched too: read all, handle all requests,
+then write all responses. Each phase fills the CPU caches with its own code and data, so batching is cheaper than
+interleaving. One timer drives the handshake, keep-alive and drain deadlines of all connections.
 """
 
 from __future__ import annotations
@@ -62,16 +62,16 @@ _log = logging.getLogger(__name__)
 
 
 class MethodCounters(NamedTuple):
-    """Counters of one method since the server was made.
+    """One method's counters since the server started.
 
     Attributes:
-        path: the method, such as ``"/etcdserverpb.KV/Put"``; ``"unknown/unknown"`` for all that do not exist.
-        caller: whose calls these are, by the header that tells callers apart; empty for the rest.
-        streaming: not a unary method.
-        started: calls begun.
-        handled: calls ended, by status code.
+        path: the method, such as ``"/etcdserverpb.KV/Put"``; ``"unknown/unknown"`` for all unknown methods.
+        caller: the value of the caller header; empty for all other calls.
+        streaming: whether this is a streaming method.
+        started: calls started.
+        handled: calls completed, by status code.
         messages_received: request messages.
-        messages_sent: answer messages.
+        messages_sent: response messages.
     """
 
     path: str
@@ -84,15 +84,15 @@ class MethodCounters(NamedTuple):
 
 
 class GrpcServer:
-    """Serves gRPC on connections that others accept.
+    """Serves gRPC on accepted connections.
 
     Args:
         methods: handlers by path, such as ``b"/etcdserverpb.KV/Put"``.
-        limits: bounds of each connection.
-        clock: monotonic seconds.
-        caller_header: a header whose values are counted apart.
+        limits: the limits of each connection.
+        clock: returns monotonic seconds.
+        caller_header: a header whose values get separate counters.
         on_open: called with each new connection.
-        on_close: called with each connection that ended.
+        on_close: called with each closed connection.
     """
 
     def __init__(
@@ -126,21 +126,21 @@ class GrpcServer:
         self.connections_accepted = 0
 
     def protocol(self, http: HttpRouter | None = None) -> asyncio.Protocol:
-        """Make the protocol of one connection: for ``loop.create_server`` and ``loop.connect_accepted_socket``.
+        """Create a connection's protocol, for ``loop.create_server`` or ``loop.connect_accepted_socket``.
 
         Args:
-            http: routes the requests that are not gRPC; without it they are refused.
+            http: routes non-gRPC requests; without it they are rejected.
         """
         return _Protocol(self, http)
 
     @property
     def http_connection_count(self) -> int:
-        """Open connections that have carried a request that is not gRPC."""
+        """The number of open connections that have carried a non-gRPC request."""
         return sum(connection.serves_http for connection in self._connections)
 
     @property
     def connection_count(self) -> int:
-        """Connections that are open now."""
+        """The number of open connections."""
         return len(self._connections)
 
     @property
@@ -150,7 +150,7 @@ class GrpcServer:
 
     @property
     def stream_count(self) -> int:
-        """Calls that are open now."""
+        """The number of open calls."""
         return sum(connection.stream_count for connection in self._connections)
 
     def counters(self) -> list[MethodCounters]:
@@ -162,13 +162,13 @@ class GrpcServer:
         return [_counters(route, open_calls.get(id(route), 0)) for route in self._routes]
 
     def drain(self) -> None:
-        """Tell all clients to leave (GOAWAY), those that still come too; calls that have an end go on."""
+        """Send GOAWAY on all current and future connections. Calls continue unless they are long-lived."""
         self._stopping = True
         for connection in list(self._connections):
             connection.drain()
 
     async def shutdown(self, grace_seconds: float) -> None:
-        """End all connections: :meth:`drain`, wait for them for at most ``grace_seconds``, then close."""
+        """Shut down gracefully: :meth:`drain`, wait up to ``grace_seconds``, then close all connections."""
         idle = self._idle = asyncio.Event()
         self.drain()
         if not self._connections:
@@ -188,7 +188,7 @@ class GrpcServer:
             self.abort("shutdown")
 
     def abort(self, reason: str) -> None:
-        """Drop all connections at once, and new ones as soon as they come."""
+        """Abort all connections immediately, including any that arrive later."""
         self._aborted = True
         for connection in list(self._connections):
             connection.drop(reason)
@@ -217,7 +217,7 @@ class GrpcServer:
                 self._idle.set()
 
     def handle_gathered(self) -> None:
-        """Handle what was gathered, then write the answers; called by itself in the next pass of the loop otherwise."""
+        """Process the batched reads and write the responses. Runs in the next loop iteration unless called earlier."""
         if not self._gathered:
             return
         gathered, self._gathered = self._gathered, []
@@ -226,7 +226,7 @@ class GrpcServer:
             connection._dirty = True
             try:
                 connection.receive(data)
-            except Exception as error:  # a fault of ours: the other connections go on
+            except Exception as error:  # a server bug must not affect the other connections
                 connection._report(error)
                 connection.drop("internal error")
         self._dirty += [connection for connection, _ in gathered]
@@ -246,7 +246,7 @@ class GrpcServer:
         self.flush()
 
     def flush(self) -> None:
-        """Write out what all connections have collected; called by itself in the next pass of the loop otherwise."""
+        """Write the pending output of all connections. Runs in the next loop iteration unless called earlier."""
         dirty = self._dirty
         if dirty:
             self._dirty = []
@@ -297,9 +297,9 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self._linger_until: float | None = None
         self._parting: asyncio.TimerHandle | None = None
         self._is_gathered = False
-        """Whether the server keeps data of this connection that has to be handled before any other."""
+        """Whether the server holds batched data from this connection, which must be processed before newer data."""
 
-    # asyncio's calls
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
@@ -309,11 +309,11 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self.peer_name = transport.get_extra_info("common_name", "")
         sock = transport.get_extra_info("socket")
         if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
-            # asyncio leaves it off for accepted sockets that are handed over
+            # asyncio does not set this on sockets that were accepted elsewhere
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._server._opened(self)
         if self._server._aborted:
-            self.drop("the server has ended")
+            self.drop("the server has stopped")
             return
         if self._server._stopping:
             self.drain()
@@ -367,12 +367,12 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self._server._mark(self)
 
     def flush(self, is_one_of_many: bool = False) -> None:
-        """Write what there is, in one call to the transport.
+        """Write the pending output in one call to the transport.
 
         Args:
-            is_one_of_many: whether other connections are answered at the same time.
+            is_one_of_many: whether other connections are flushed in the same batch.
         """
-        self._dirty = True  # what handlers add while the queue moves is written below
+        self._dirty = True  # output that handlers add while pumping is written below
         transport = self._transport
         if transport is None:
             self._out.clear()
@@ -404,10 +404,10 @@ class _Protocol(ServerConnection, asyncio.Protocol):
                 transport.close()
 
     def _part(self, transport: asyncio.Transport) -> None:
-        """End a drained connection, leaving the close to the client for a moment.
+        """Half-close a drained connection, and linger briefly so that the client closes first.
 
-        Clients answer data with window updates and pings. These would reset a closed socket, and the last answers
-        with it.
+        Clients react to data with window updates and pings. On a closed socket these would cause a reset, which loses
+        the last responses.
         """
         if self._parting is not None:
             return
@@ -422,7 +422,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             transport.abort()
 
     def open_routes(self) -> Iterable[Route]:
-        """Return the methods of the calls that are open."""
+        """Yield the route of each open call."""
         for stream in self._streams.values():
             if isinstance(stream, Route):
                 yield stream
@@ -435,7 +435,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
                 yield stream.route
 
     def abort_soon(self) -> None:
-        """Give up the calls that are open, then close."""
+        """Fail the open calls, then close."""
         self.stop_calls()
         self.flush()
         self.connection_failed("shutdown")
@@ -456,9 +456,9 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             self.drop(reason)
 
     def drop(self, reason: str) -> None:
-        """Close at once."""
+        """Abort the connection immediately."""
         _log.info("dropping the connection of %s: %s", self.peer, reason)
-        self.closing = True  # what was read already is not handled either
+        self.closing = True  # also discard data that was already read
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
@@ -468,7 +468,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
 
 def peer_address(address: object) -> str:
-    """Write a socket's peer address; one of IPv4 that came to a socket of both families as what it is.
+    """Format a socket's peer address, showing an IPv4-mapped IPv6 address as IPv4.
 
     >>> peer_address(("::1", 5, 0, 0)), peer_address(("::ffff:127.0.0.1", 5, 0, 0)), peer_address("")
     ('[::1]:5', '127.0.0.1:5', 'unix')

@@ -1,28 +1,27 @@
-"""The server role, without I/O: requests come in here, answers go out through :mod:`~kvserver.wire.responses`.
+"""The request side of a sans-I/O server connection; :mod:`~kvserver.wire.responses` is the response side.
 
-A unary call of one HEADERS frame and one DATA frame (with END_STREAM and the whole message) is handled inside the loop
-of :meth:`ServerConnection._receive`: one dict look-up by header block, one entry in ``_streams``, the handler called
-with the message; nothing is allocated for the call but the message. (Clients that have many calls to send write all
-HEADERS first, then all DATA: the two frames are not neighbours.) A message of a streaming call that has a frame of its
-own goes from there to its handler, too. Everything else goes frame by frame through the slower methods of
-:class:`~kvserver.wire.http2_connection.Machine`.
+The fast path is the loop in :meth:`ServerConnection._receive`. It handles a unary call of one HEADERS frame and one
+DATA frame (END_STREAM, the whole message) with one dict lookup by header block, one entry in ``_streams`` and a handler
+call, allocating only the message. (The two frames need not be adjacent: busy clients write all HEADERS first, then all
+DATA.) A stream message with its own frame also takes the fast path. Everything else goes frame by frame through the
+slower methods of :class:`~kvserver.wire.http2_connection.Http2Connection`.
 
-States of a stream, as the class of its entry in ``_streams``:
+A stream's state is the class of its entry in ``_streams``:
 
-* :class:`RoutedHead`: a unary call of which the headers are here and nothing else (*open*).
-* :class:`Route`: a unary call, request complete, answer outstanding, nothing known of its window but the peer's initial
-  one (*half-closed (remote)*). These two are the only states of a call on the hot path.
-* :class:`UnaryCall`: a unary call that comes in several pieces, whose window was changed, or whose answer is queued.
+* :class:`RoutedHead`: a unary call of which only the headers have arrived (*open*).
+* :class:`Route`: a unary call with a complete request, a pending response and the peer's initial window (*half-closed
+(remote)*). These two are the only fast-path states.
+* :class:`UnaryCall`: a unary call that is fragmented, whose window has changed, or whose response is queued.
 * :class:`StreamingCall`: a streaming call.
-* :class:`HttpCall`: a request that is not gRPC.
-* no entry: idle (id above ``_last_stream_id``) or closed. ``_unheard`` remembers closed streams whose peer may not know
-  yet.
+* :class:`HttpCall`: a non-gRPC request.
+* no entry: idle (id above ``_last_stream_id``) or closed. ``_closed_locally`` tracks closed streams on which the peer
+may still send.
 
-Invariants: an answer is given at most once, since giving it removes or marks the entry; a handler that answers a stream
-that is gone does nothing. The fast branches run only while ``_fast_bytes`` is 14, which :meth:`ServerConnection._gate`
-keeps: greeted, not draining, no header block open.
+Invariants: a call gets at most one response, since responding removes or marks its entry; responding on a closed stream
+does nothing. The fast path runs only while ``_fast_bytes`` is 14, which :meth:`ServerConnection._update_fast_path`
+maintains: handshake complete, not draining, no header block open.
 
-No socket, no clock, no request semantics here.
+Not here: sockets, clocks and request semantics.
 """
 
 from __future__ import annotations
@@ -56,13 +55,13 @@ _KEEPALIVE_PING = b"alive?\x00\x00"
 
 
 class ServerConnection(AnsweringConnection):
-    """One client's connection.
+    """The server's connection to one client.
 
     Args:
         routes: the server's methods.
-        limits: bounds of the connection.
-        clock: monotonic seconds, read for rare frames only.
-        http: routes the requests that are not gRPC; without it they are refused.
+        limits: the connection's limits.
+        clock: returns monotonic seconds; read only for rare frames.
+        http: routes non-gRPC requests; without it they are rejected.
     """
 
     __slots__ = (
@@ -89,7 +88,7 @@ class ServerConnection(AnsweringConnection):
         super().__init__(limits, clock)
         self._head_reader = HeadReader(routes, limits, http)
         self.serves_http = False
-        """Whether a request came that is not gRPC."""
+        """Whether the connection has carried a non-gRPC request."""
         self._blocks = self._head_reader.blocks
         self._preface_seen = False
         self._fast_bytes = _NEVER
@@ -116,7 +115,7 @@ class ServerConnection(AnsweringConnection):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Take bytes from the client, calling handlers. Never raises for what the bytes are. Hot: "h2load 10x100"."""
+        """Process bytes from the client, calling handlers. Never raises on bad input. Hot path: "h2load 10x100"."""
         if self.closing:
             return
         self.bytes_received += len(data)
@@ -148,7 +147,7 @@ class ServerConnection(AnsweringConnection):
         while True:
             left = size - position
             if left >= fast:
-                # DATA's fields and its message's prefix in one; of a HEADERS frame the last two mean nothing
+                # Unpack the frame header and message prefix together; for HEADERS the last two values are unused.
                 word, flags, stream_id, compressed, length = _unpack_start(data, position)
                 if flags == 1:
                     if word == length + 5 << 8 and length <= message_max:  # DATA, the whole message
@@ -163,7 +162,7 @@ class ServerConnection(AnsweringConnection):
                             position = end
                             try:
                                 head.handler(self, stream_id, head, message)  # type: ignore[misc]  # is unary
-                            except Exception as error:  # the handler's fault must not end the connection
+                            except Exception as error:  # a handler bug must not close the connection
                                 self._handler_failed(stream_id, error)
                             fast = self._fast_bytes
                             continue
@@ -205,7 +204,7 @@ class ServerConnection(AnsweringConnection):
                             position = end
                             try:
                                 stream.handler.on_message(message)  # type: ignore[union-attr]  # an assembler: a handler
-                            except Exception as error:  # the handler's fault must not end the connection
+                            except Exception as error:  # a handler bug must not close the connection
                                 self._handler_failed(stream_id, error)
                             fast = self._fast_bytes
                             continue
@@ -235,12 +234,12 @@ class ServerConnection(AnsweringConnection):
     def _on_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
         head = self._blocks.get(block) or self._head_reader.read(block)
         if not stream_id & 1:
-            raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "stream id of a client is even")
+            raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "client stream id is even")
         if stream_id <= self._last_stream_id:
             self._on_trailers(stream_id, end_stream)
             return
         if self._goaway_sent and self._drain_started is None:
-            return  # the peer knows our last id: this stream is not ours to answer
+            return  # the final GOAWAY was sent: ignore new streams
         self._last_stream_id = stream_id
         if len(self._streams) >= self.limits.streams_max:
             self._remember_unheard(stream_id)
@@ -261,7 +260,7 @@ class ServerConnection(AnsweringConnection):
         self._on_data(stream_id, b"", 0, True)
 
     def _open(self, stream_id: int, head: RoutedHead, end_stream: bool) -> None:
-        """Begin a call, the slow way."""
+        """Start a call on the slow path."""
         if head.__class__ is HttpHead:
             self._open_http(stream_id, head, end_stream)
             return
@@ -280,7 +279,7 @@ class ServerConnection(AnsweringConnection):
         assert factory is not None
         try:
             stream.handler = factory(stream)
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(stream_id, error)
             return
         if self._goaway_sent and head.route.endless:
@@ -298,7 +297,7 @@ class ServerConnection(AnsweringConnection):
             call.stop(only_if_endless=True)
 
     def _refuse(self, stream_id: int, head: RoutedHead, refusal: tuple[int, str, bytes], end_stream: bool) -> None:
-        """Answer a request that has no handler or cannot be read."""
+        """Reject a request that is malformed or has no handler."""
         code, text, extra = refusal
         if code < 0:
             self._reset_counted()
@@ -375,7 +374,7 @@ class ServerConnection(AnsweringConnection):
             self._streams[call.stream_id] = call.route
         try:
             head.handler(self, call.stream_id, head, request)
-        except Exception as error:  # the handler's fault must not end the connection
+        except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(call.stream_id, error)
 
     def _check_partial(self, assembler: MessageAssembler, end_stream: bool) -> GrpcError | None:
@@ -393,7 +392,7 @@ class ServerConnection(AnsweringConnection):
             raise StreamFaultError(stream.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
         handler = stream.handler
         assembler = stream.assembler
-        if handler is None or assembler is None:  # finished, the end is still queued
+        if handler is None or assembler is None:  # finished, but the trailers are still queued
             stream.half_closed = end_stream
             return
         self._partial_bytes -= assembler.held_bytes  # counted again below
@@ -478,8 +477,8 @@ class ServerConnection(AnsweringConnection):
     # -- keep-alive and ending -----------------------------------------------------------------------------------------
 
     def _on_ping(self) -> None:
-        """Apply grpc-go's rule: pings below the minimum interval are early; an answer sent in between forgives."""
-        if self.serves_http:  # browsers, proxies and Prometheus know no such rule
+        """Enforce grpc-go's ping policy: a ping within the minimum interval is a strike; a response clears strikes."""
+        if self.serves_http:  # browsers, proxies and Prometheus do not follow this policy
             self._idle_frame()
             return
         now = self._clock()
@@ -497,19 +496,18 @@ class ServerConnection(AnsweringConnection):
                 raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
-        """The client will open no more streams; those that are open go on."""
+        """Do nothing: the client opens no more streams, and open streams continue."""
 
     def _on_ping_ack(self, payload: bytes) -> None:
         if self._drain_started is not None and payload == _DRAIN_PING:
             self._drain_finish()
 
     def drain(self) -> None:
-        """Begin a graceful end: a GOAWAY with the largest id and a ping; when that is answered, or a second later, the
-        final GOAWAY. Endless calls end with UNAVAILABLE, on which their clients go on with another server; other calls
-        that are open go on. ``drained`` says when none is left.
+        """Start a graceful shutdown; ``drained`` reports when it is complete.
 
-        A connection that closes with a call open after a GOAWAY gives callers of grpc-go 1.38 the status UNKNOWN, on
-        which etcd's client gives up its watch.
+        Sends a GOAWAY with the largest id and a ping, then the final GOAWAY after the ack or one second. Long-lived
+        calls end with UNAVAILABLE, so that their clients fail over; other calls continue. If a call is still open when
+        the connection closes after a GOAWAY, grpc-go 1.38 reports UNKNOWN and etcd's client abandons its watch.
         """
         if self._goaway_sent or self.closing:
             return
@@ -526,14 +524,14 @@ class ServerConnection(AnsweringConnection):
         self._wake()
 
     def _stop_stream(self, stream: StreamingCall) -> None:
-        """End a streaming call because the server stops."""
+        """End a streaming call because the server is shutting down."""
         if not stream.closed:
             stream.finish(StoppedError.code, StoppedError.message)
             if stream.handler is not None:
                 self._guard(stream, stream.handler.on_closed)
 
     def stop_calls(self) -> None:
-        """End all calls that are open because the server waits no longer for them."""
+        """End all open calls because the shutdown grace period has expired."""
         for stream_id, stream in list(self._streams.items()):
             if isinstance(stream, StreamingCall):
                 self._stop_stream(stream)
@@ -549,21 +547,21 @@ class ServerConnection(AnsweringConnection):
 
     @property
     def drained(self) -> bool:
-        """The final GOAWAY was made and no stream is open."""
+        """Whether the final GOAWAY is queued and no stream is open."""
         return self._goaway_sent and self._drain_started is None and not self._streams
 
     def on_tick(self, now: float) -> str | None:
-        """Enforce deadlines; to be called about once a second.
+        """Enforce deadlines. Call about once per second.
 
         Returns:
-            Why the transport must be dropped now, or ``None``.
+            The reason to drop the transport now, or ``None``.
         """
         limits = self.limits
         if self._drain_started is not None and now - self._drain_started > 1.0:
             self._drain_finish()
         if not self.greeted:
             if now - self._started_at > limits.handshake_seconds:
-                return "no HTTP/2 greeting in time"
+                return "timed out waiting for the HTTP/2 preface"
             return None
         if self.serves_http:
             for stream in list(self._streams.values()):
@@ -584,5 +582,5 @@ class ServerConnection(AnsweringConnection):
             self._stall_marker = sent
             self._stalled_since = now
         elif now - self._stalled_since > limits.stall_seconds:
-            return "the client takes nothing of what waits for it"
+            return "the client stopped reading its responses"
         return None

@@ -44,11 +44,9 @@ async def test_a_stranger_is_refused_and_both_sides_say_why(
     async with AsyncExitStack() as stack:
         one, two = await start(stack, monkeypatch, (settings, stranger))
         await eventually(
-            lambda: (
-                "the certificate of the other side is refused: unable to get local issuer certificate" in caplog.text
-            )
+            lambda: "the peer's certificate was rejected: unable to get local issuer certificate" in caplog.text
         )
-        await eventually(lambda: "does not know the authority of this side's certificate" in caplog.text)
+        await eventually(lambda: "does not trust the CA of our certificate" in caplog.text)
         assert not is_up(one, two)
         assert not is_up(two, one)
 
@@ -62,7 +60,7 @@ async def test_a_certificate_for_another_machine_is_refused_unless_the_check_is_
     elsewhere = showing(side, authority.client("elsewhere", "127.0.0.9"))
     async with AsyncExitStack() as stack:
         one, two = await start(stack, monkeypatch, (side, elsewhere))
-        await eventually(lambda: "is for another machine than the one it comes from" in caplog.text)
+        await eventually(lambda: "does not match its source address" in caplog.text)
         assert "--peer-skip-client-san-verification" in caplog.text
         assert not is_up(two, one)
     async with AsyncExitStack() as stack:

@@ -109,15 +109,15 @@ def test_a_certificate_can_name_nobody(tmp_path: Path) -> None:
 
 def test_mistakes_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     steps = [  # each finds what those before have made
-        (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; make it with"),
+        (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; create it with"),
         (["init"], ""),
         (["init"], "exists already"),
-        (["member", "m1"], "m1 has no certificate yet: name the hosts or addresses"),
+        (["member", "m1"], "m1 has no certificate yet: specify its host names or IP addresses"),
         (["member", "m1", "https://10.0.0.1:2380"], "expected a host name or an IP address, without http:// and port"),
-        (["client", "../deploy"], "cannot be the name of a folder"),
+        (["client", "../deploy"], "is not a valid folder name"),
         (["client", "x" * 65], "at most 64"),
-        (["revoke", "../deploy"], "has issued nothing to ../deploy"),
-        (["revoke", "nobody"], "has issued nothing to nobody"),
+        (["revoke", "../deploy"], "has issued no certificate to ../deploy"),
+        (["revoke", "nobody"], "has issued no certificate to nobody"),
         (["member", "both", "10.0.0.1"], ""),
         (["client", "both"], ""),
         (["revoke", "both"], "say clients/both or members/both"),

@@ -54,10 +54,10 @@ def no_revocation_list(directory: Path, authority: TestAuthority) -> TlsSettings
     ("spoil", "text"),
     [
         (missing_key, "--key-file=.*/no: no such file or directory"),
-        (wrong_key, "--cert-file=.* and --key-file=.* do not load as a certificate with its key"),
-        (encrypted_key, "--key-file=.*: the key is encrypted; give one that is not"),
-        (authorities_without_any, "--trusted-ca-file=.*/empty: no certificates in PEM form"),
-        (no_revocation_list, "--client-crl-file=.*/empty: no revocation list in PEM or DER form"),
+        (wrong_key, "--cert-file=.* does not form a valid key pair with --key-file="),
+        (encrypted_key, "--key-file=.*: the key is encrypted; use an unencrypted key"),
+        (authorities_without_any, "--trusted-ca-file=.*/empty: no PEM certificates found"),
+        (no_revocation_list, "--client-crl-file=.*/empty: not a PEM or DER revocation list"),
     ],
 )
 def test_a_file_that_cannot_be_used_is_named_with_its_flag(

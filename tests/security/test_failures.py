@@ -21,7 +21,7 @@ from tests.support.certificates import Pair, bare_certificate
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX
 
-SAME_NAME = "has the same name (subject) as its authority"
+SAME_NAME = "has the same subject as its CA"
 
 
 @pytest.fixture
@@ -64,8 +64,8 @@ async def refusals(url: str, tls: Tls) -> tuple[str, str]:
     ("days", "host", "is_trusted", "text"),
     [
         ((-2, -1), "127.0.0.1", True, "certificate has expired; renew it"),
-        ((1, 99), "127.0.0.1", True, "compare the clocks"),
-        ((-1, 99), "localhost", True, "not valid for 'localhost'; use a name that it is for"),
+        ((1, 99), "127.0.0.1", True, "check the clocks"),
+        ((-1, 99), "localhost", True, "not valid for 'localhost'; connect with a name that it covers"),
         ((-1, 99), "127.0.0.1", False, "names the file with the certificate that signed"),
     ],
 )
@@ -84,8 +84,8 @@ async def test_what_is_wrong_with_the_certificate_of_a_server(
     ("name", "days", "told", "logged"),
     [
         ("ca", (-1, 99), SAME_NAME, SAME_NAME),
-        ("job", (-2, -1), "this side's certificate has expired", "certificate has expired"),
-        ("", (-1, 99), "wants a certificate", "no certificate was shown"),
+        ("job", (-2, -1), "our certificate has expired", "certificate has expired"),
+        ("", (-1, 99), "requires a client certificate", "the peer sent none"),
     ],
 )
 async def test_what_is_wrong_with_the_certificate_of_a_client(

@@ -52,7 +52,7 @@ def test_a_code_page_is_refused_with_its_place_and_what_to_do(encoding: str, nam
 
 
 def test_utf_16_that_is_cut_off_is_refused() -> None:
-    with pytest.raises(ValueError, match="begins in UTF-16 and is damaged at byte 4"):
+    with pytest.raises(ValueError, match="starts as UTF-16 but is corrupt at byte 4"):
         decode_text("ab".encode("utf-16")[:5])
 
 
@@ -82,5 +82,5 @@ def test_a_configuration_file_in_a_code_page_or_with_typographic_characters_is_r
     with pytest.raises(ConfigError, match=r"--config-file: .*node.yaml: line 1 is not UTF-8"):
         Config.load(["--config-file", str(path)], {})
     path.write_text("name: a\nsnapshot-count:\u00a05\n", encoding="utf-8")
-    with pytest.raises(ConfigError, match="line 2 has a no-break space, as copied from a web page: type a plain one"):
+    with pytest.raises(ConfigError, match="line 2 has a no-break space, as copied from a web page: type a plain space"):
         Config.load(["--config-file", str(path)], {})

@@ -423,7 +423,7 @@ async def test_pages_of_other_sites_can_make_no_calls_unless_cors_allows_them(or
         assert answer.status == status
         assert served.rpcs.stored == ({b"foo": b"bar"} if status == 200 else {})
         if status == 403:
-            assert f"pages of {origin} may not make calls here" in str(answer.json["message"])
+            assert f"requests from {origin} are not allowed" in str(answer.json["message"])
             assert (await client.request("POST", "/v3/lease/keepalive", b"{}", headers)).status == 403, "streams too"
         assert (await client.request("GET", "/health", headers=headers)).status == 200
         await client.close()

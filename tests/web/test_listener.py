@@ -173,7 +173,7 @@ async def test_a_connection_that_ends_within_an_undecided_prefix_is_closed(caplo
         await client.send(b"PO")
         client.writer.write_eof()
         assert await client.ended() == b""
-        assert "ended after too little to tell its protocol" in caplog.text
+        assert "disconnected before its protocol could be detected" in caplog.text
         await client.close()
 
 
@@ -194,8 +194,8 @@ async def test_a_silent_client_is_closed_after_the_deadline_while_others_are_ser
         for client in silent:
             assert await client.ended() == b""
             await client.close()
-        assert "sent too little to tell its protocol in time" in caplog.text
-        assert len([r for r in caplog.records if "sent too little" in r.message]) <= 20, "log lines are limited"
+        assert "timed out before its protocol could be detected" in caplog.text
+        assert len([r for r in caplog.records if "timed out before" in r.message]) <= 20, "log lines are limited"
 
 
 @pytest.mark.asyncio
@@ -327,7 +327,7 @@ async def test_accepting_pauses_at_the_limit_and_goes_on_afterwards(
             assert (await client.request("GET", "/version")).status == 200
         late = await served.connect()
         await late.send(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
-        await eventually(lambda: "3 connections are open" in caplog.text)
+        await eventually(lambda: "limit of 3 open connections" in caplog.text)
         await first[0].close()
         assert (await late.answer()).status == 200
         for client in (*first[1:], late):

@@ -239,8 +239,8 @@ async def test_only_allowed_names_are_let_in(authority: TestAuthority, caplog: p
         async with secure(authority, trusted_ca_file=trusted, **flags) as served:
             assert await refusal(served, authority.context(allowed)) is None
             assert await refusal(served, authority.context(other)) is not None
-    assert "shows a certificate of 'other', which is not among the allowed common names" in caplog.text
-    assert "shows a certificate that is for none of the allowed host names" in caplog.text
+    assert "presents a certificate for 'other', which is not among the allowed common names" in caplog.text
+    assert "presents a certificate that matches none of the allowed host names" in caplog.text
 
 
 @pytest.mark.asyncio
@@ -393,10 +393,10 @@ async def test_replaced_files_count_from_the_next_connection_on_and_open_ones_st
         renewed = authority.server("renewed")
         pair.cert.write_bytes(renewed.cert.read_bytes())
         assert await serial_shown(served) == first, "the key is not there yet"
-        assert "changed TLS files cannot be used, the former ones stay in force" in caplog.text
+        assert "cannot reload the TLS files; keeping the previous ones" in caplog.text
         pair.key.write_bytes(renewed.key.read_bytes())
         assert await serial_shown(served) == renewed.serial
-        assert "read the changed TLS files" in caplog.text
+        assert "reloaded the TLS files" in caplog.text
         assert (await old.request("GET", "/version")).status == 200
         await old.close()
 

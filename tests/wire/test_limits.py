@@ -370,7 +370,7 @@ def test_a_client_that_takes_nothing_is_dropped_and_one_that_takes_little_is_not
         server.feed(frame(WINDOW, 0, 1, pack(">I", 1)))
         assert server.machine.on_tick(start + second) is None
     assert server.machine.on_tick(start + 340) is None
-    assert server.machine.on_tick(start + 361) == "the client takes nothing of what waits for it"
+    assert server.machine.on_tick(start + 361) == "the client stopped reading its responses"
 
 
 def test_acknowledged_keepalives_of_months_are_not_a_flood() -> None:

@@ -104,7 +104,7 @@ async def test_a_learner_alone_is_an_error() -> None:
     [
         ("etcdserver: too many requests", ClientError),
         ("grpc: received message larger than max (9 vs. 8)", ClientError),
-        ("grpc: the client does not read its answers", OutcomeUnknownError),
+        ("grpc: the client is not reading its responses", OutcomeUnknownError),
         ("grpc: trying to send message larger than max (9 vs. 8)", OutcomeUnknownError),
         ("what a proxy says", OutcomeUnknownError),
     ],
