@@ -144,7 +144,7 @@ class Server:
                 self.config, identity = await self._load_attendant().find_place(was_removed=was_removed)
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
-            await expiries.look()  # first: with an expired certificate a member never finds the others
+            await expiries.poll()  # first: with an expired certificate a member never finds the others
             self._watching = begin_duty(expiries.run(), "watches the ends of its certificates")
             config = await self._take_place(credentials, identity)
             network = self._network

@@ -50,10 +50,10 @@ async def test_the_log_warns_once_a_day_until_a_renewal_is_in_force(
     watch = ExpiryWatch([Credentials(TlsSettings(cert_file=str(pair.cert), key_file=str(pair.key)))], lambda: now)
     for days in (0, 1, 1.2, 2, 31):
         now = began + days * DAY_SECONDS
-        await watch.look()
+        await watch.poll()
     for new, old, days in ((renewed.cert, pair.cert, -0.5), (renewed.key, pair.key, 100)):
         new.replace(old)
-        await watch.look()
+        await watch.poll()
         assert watch.samples() == {DAYS_LEFT_METRIC: {("cert-file",): pytest.approx(days, abs=0.01)}}
     assert warnings(caplog) == [
         "WARNING a certificate expires in 29 days",
