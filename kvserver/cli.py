@@ -27,8 +27,8 @@ from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.system.processes import on_stop_signals, run_server_loop
-from kvserver.system.runtime import platform_notices, spare_what_is_loaded
-from kvserver.system.sd_notify import tell_ready
+from kvserver.system.runtime import freeze_heap, platform_notices
+from kvserver.system.sd_notify import notify_ready
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -281,8 +281,8 @@ async def serve(config: Config) -> signal.Signals | None:
     async def work() -> None:
         nonlocal console
         await server.start()
-        spare_what_is_loaded()
-        tell_ready()
+        freeze_heap()
+        notify_ready()
         if config.console:
             from kvserver.commands.console import console_of
 

@@ -47,7 +47,7 @@ from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.storage import FileSystem, OsFileSystem
-from kvserver.system.background_tasks import begin_duty
+from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.web import WebServer
 from kvserver.wire.limits import WireLimits
@@ -145,7 +145,7 @@ class Server:
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
             await expiries.poll()  # first: with an expired certificate a member never finds the others
-            self._watching = begin_duty(expiries.run(), "watches the ends of its certificates")
+            self._watching = start_background_task(expiries.run(), "watches the ends of its certificates")
             config = await self._take_place(credentials, identity)
             network = self._network
             assert network is not None
@@ -192,7 +192,7 @@ class Server:
                 crash_points=self._crash_points,
                 on_failure=partial(self._failed, web),
                 flush=grpc_server.flush,
-                take_in=grpc_server.handle_gathered,
+                take_in=grpc_server.process_batch,
             )
             self._runner = runner
             metrics.add_source(node_samples(engine, monitor))
@@ -236,7 +236,7 @@ class Server:
                 await checks.check_before_serving()
             compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0
             comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
-            self._checking = begin_duty(comparing, "compares the members' data")
+            self._checking = start_background_task(comparing, "compares the members' data")
             if config.backup_dir:
                 from kvserver.node.scheduled_backups import Backups
 
@@ -249,8 +249,8 @@ class Server:
                     snapshot=service.snapshot,
                 )
                 metrics.add_source(backups.samples)
-                self._backing_up = begin_duty(backups.run(), "makes backups")
-            self._sighting = begin_duty(revision_times.run(), "notes when revisions were written")
+                self._backing_up = start_background_task(backups.run(), "makes backups")
+            self._sighting = start_background_task(revision_times.run(), "notes when revisions were written")
             runner.check()
             if engine.knows_removed and self._given.join:
                 raise MemberRemovedError("the member was removed while it started")

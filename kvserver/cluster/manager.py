@@ -30,7 +30,7 @@ from kvserver.node.start.force_new_cluster import FORCED
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.peer import Network
 from kvserver.storage import Lock, OsFileSystem
-from kvserver.system.background_tasks import begin_duty
+from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng
 
 log = logging.getLogger("kvserver.cluster.attendant")
@@ -166,14 +166,14 @@ class Attendant:
             listener()
             engine.machine.settings_listeners.append(listener)
         self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
-        self._tasks = [begin_duty(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
+        self._tasks = [start_background_task(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
 
     def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
         """Begin to look for another process with this member's id at ``--join``, after :meth:`attend`."""
         assert self._registrar is not None
         own_urls, process_id = config.initial_advertise_peer_urls, self._registrar.process_id
         work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
-        self._tasks.append(begin_duty(work, "looks for clones"))
+        self._tasks.append(start_background_task(work, "looks for clones"))
 
     async def finish_founding(self) -> None:
         """Return when a cluster that this member has founded has its first settings, or the member has stopped."""

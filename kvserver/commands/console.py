@@ -25,7 +25,7 @@ from kvserver.config import Config
 from kvserver.config.flag_parsing import address_of
 from kvserver.errors import StartupError
 from kvserver.security.credentials import Credentials
-from kvserver.security.tls_connection import TlsMachine
+from kvserver.security.tls_connection import TlsConnection
 from kvserver.system.bounded_input import read_file
 from kvserver.system.input_files import bounded_path
 from kvserver.system.processes import child_options, stop_process
@@ -154,14 +154,14 @@ def _is_local(listen: str) -> bool:
 
 def _refusal(context: ssl.SSLContext, credentials: Credentials, host: str) -> str:
     """Return why the node with these credentials and the console would not agree on a connection, "" if they would."""
-    console = TlsMachine(context, server_side=False, server_name=host)
+    console = TlsConnection(context, server_side=False, server_name=host)
     with credentials.accept(socket.socket()) as accepted:
         node = accepted.machine
         try:
             agreed = False
             while not agreed:
-                console.shake_hands(node.output())
-                agreed = node.shake_hands(console.output())
+                console.handshake(node.output())
+                agreed = node.handshake(console.output())
         except ssl.SSLError as error:
             return getattr(error, "verify_message", "") or error.reason or str(error)
     return ""

@@ -15,8 +15,8 @@ from tornado.tcpclient import TCPClient
 from kvserver import limits
 from kvserver.config.flag_parsing import Address, address_of
 from kvserver.peer.identity import CLUSTER_HEADER, PROCESS_HEADER, RETRY, RefusedError
-from kvserver.security.credentials import CertificateRefusedError, Credentials
-from kvserver.security.handshake_errors import meaning_of
+from kvserver.security.credentials import CertificateRejectedError, Credentials
+from kvserver.security.handshake_errors import describe_handshake_error
 
 
 class UnreachableError(Exception):
@@ -89,11 +89,11 @@ async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Cred
         raise UnreachableError(f"{url}: no answer within {limits.PEER_DIAL_SECONDS:g} s") from error
     except StreamClosedError as error:
         cause = error.real_error
-        reason = meaning_of(cause) if isinstance(cause, OSError) else "the connection was closed"
+        reason = describe_handshake_error(cause) if isinstance(cause, OSError) else "the connection was closed"
         raise UnreachableError(f"{url}: {reason}", cause) from error
     except OSError as error:
-        raise UnreachableError(f"{url}: {meaning_of(error)}", error) from error
-    except (HTTPInputError, CertificateRefusedError) as error:
+        raise UnreachableError(f"{url}: {describe_handshake_error(error)}", error) from error
+    except (HTTPInputError, CertificateRejectedError) as error:
         raise UnreachableError(f"{url}: {error}", error) from error
     if answer.stream is None:
         stream.close()
@@ -112,7 +112,7 @@ async def _connect(address: Address, credentials: Credentials) -> IOStream:
         return stream
     secure = credentials.connect(take_socket(stream), address.host or "localhost")
     try:
-        await secure.shake_hands(limits.PEER_DIAL_SECONDS)
+        await secure.handshake(limits.PEER_DIAL_SECONDS)
         await credentials.check(secure)
     except BaseException:
         secure.close()

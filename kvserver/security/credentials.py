@@ -33,7 +33,7 @@ from kvserver.security import hostnames
 from kvserver.security.revocation import lineage_of, revoked_serials
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.security.settings import CIPHERS, VERSIONS, TlsSettings
-from kvserver.security.tls_connection import TlsMachine
+from kvserver.security.tls_connection import TlsConnection
 from kvserver.system.bounded_input import read_file
 from kvserver.system.input_files import bounded_path
 
@@ -45,7 +45,7 @@ _RENEWAL_RETRY = timedelta(minutes=1)
 _Stamp = tuple[tuple[int, int, int] | None, ...]
 
 
-class CertificateRefusedError(Exception):
+class CertificateRejectedError(Exception):
     """The peer's certificate is valid but not allowed; the message gives the reason."""
 
 
@@ -107,7 +107,7 @@ class Credentials:
         self._revoked_stamp = _stamp(settings.crl_file)
         self._revoked = self._load_revoked()
         self._reading_revoked = asyncio.Lock()
-        self._connections: WeakKeyDictionary[TlsMachine, tuple[int, ...]] = WeakKeyDictionary()
+        self._connections: WeakKeyDictionary[TlsConnection, tuple[int, ...]] = WeakKeyDictionary()
         self._resumable: dict[object, _Chain] = {}
         """Chains by issuer and serial number of the peer's certificate, kept until they expire."""
 
@@ -115,7 +115,7 @@ class Credentials:
         """Wrap an accepted socket in TLS. The caller performs the handshake."""
         context = self._current().server
         assert context is not None, "a TLS listener has a certificate"
-        return SecureSocket(sock, TlsMachine(context, server_side=True))
+        return SecureSocket(sock, TlsConnection(context, server_side=True))
 
     def connect(self, sock: socket, host: str) -> SecureSocket:
         """Wrap an outgoing socket in TLS. The caller performs the handshake.
@@ -128,7 +128,7 @@ class Credentials:
         if context is None:  # no TLS files are configured
             context = self._client_context()
             self._loaded = replace(self._loaded, client=context)
-        return SecureSocket(sock, TlsMachine(context, server_side=False, server_name=host))
+        return SecureSocket(sock, TlsConnection(context, server_side=False, server_name=host))
 
     async def check(self, sock: SecureSocket, address: str = "") -> None:
         """Check the peer's certificate after the handshake; with ``client_cert_auth``, record its common name.
@@ -138,7 +138,7 @@ class Credentials:
             address: the peer's IP address, if the certificate must match it.
 
         Raises:
-            CertificateRefusedError: the certificate is not allowed.
+            CertificateRejectedError: the certificate is not allowed.
         """
         settings = self.settings
         machine = sock.machine
@@ -148,25 +148,25 @@ class Credentials:
             serials = serials or _serials_of(machine)
             await self._refresh_revoked()
             if (serial := self._find_revoked(serials)) is not None:
-                raise CertificateRefusedError(f"presents a certificate that was revoked (serial {serial:x})")
+                raise CertificateRejectedError(f"presents a certificate that was revoked (serial {serial:x})")
             self._connections[machine] = serials
         name = hostnames.common_name_of(certificate)
         if settings.allowed_common_names and name not in settings.allowed_common_names:
-            raise CertificateRefusedError(
+            raise CertificateRejectedError(
                 f"presents a certificate for {name!r}, which is not among the allowed common names"
             )
         hosts = settings.allowed_host_names
         if hosts and not any(hostnames.is_for_host(certificate, host) for host in hosts):
-            raise CertificateRefusedError("presents a certificate that matches none of the allowed host names")
+            raise CertificateRejectedError("presents a certificate that matches none of the allowed host names")
         if address and settings.checks_address and not await hostnames.is_from(certificate, address, self._resolve):
-            raise CertificateRefusedError(
+            raise CertificateRejectedError(
                 f"presents a certificate for {name!r} that does not match its source address; reissue it with "
                 f"this address, or disable the check with --{settings.flags}skip-client-san-verification"
             )
         if settings.client_cert_auth:
             machine.common_name = name
 
-    def _resumable_serials(self, machine: TlsMachine) -> tuple[int, ...]:
+    def _resumable_serials(self, machine: TlsConnection) -> tuple[int, ...]:
         """Return the serial numbers of a TLS 1.2 session's original chain; reject the session if it has expired."""
         certificate, now = machine.certificate, time.time()
         key = certificate["issuer"], certificate["serialNumber"]
@@ -177,7 +177,7 @@ class Credentials:
             self._resumable[key] = _Chain(_serials_of(machine), min(ends))
         chain = self._resumable.get(key)
         if chain is None or chain.not_after < now:
-            raise CertificateRefusedError("resumes the TLS session of a certificate that has expired")
+            raise CertificateRejectedError("resumes the TLS session of a certificate that has expired")
         return chain.serials
 
     # -- revocation -----------------------------------------------------------------------------------------------
@@ -269,7 +269,7 @@ class Credentials:
         self._load_pair(server, "cert-file", settings.cert_file, "key-file", settings.key_file)
         if settings.trusted_ca_file or settings.client_cert_auth:
             server.verify_mode = ssl.CERT_REQUIRED
-            self._load_authorities(server)
+            self._load_trusted_cas(server)
         server.set_alpn_protocols(list(self._protocols))
         # Session tickets cost up to a third of a handshake, and etcd clients do not use them.
         server.num_tickets = 0
@@ -280,7 +280,7 @@ class Credentials:
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
         client.hostname_checks_common_name = False
         if settings.generated is None:
-            self._load_authorities(client)
+            self._load_trusted_cas(client)
         else:  # the peers are self-signed too, so there is no CA to verify against
             client.check_hostname = False
             client.verify_mode = ssl.CERT_NONE
@@ -306,7 +306,7 @@ class Credentials:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
-    def _load_authorities(self, context: ssl.SSLContext) -> None:
+    def _load_trusted_cas(self, context: ssl.SSLContext) -> None:
         path = self.settings.trusted_ca_file
         if not path:
             context.load_default_certs(ssl.Purpose.SERVER_AUTH if context.check_hostname else ssl.Purpose.CLIENT_AUTH)
@@ -359,7 +359,7 @@ class _EncryptedKeyError(Exception):
     """The key is encrypted, and a server cannot prompt for the password."""
 
 
-def _serials_of(machine: TlsMachine) -> tuple[int, ...]:
+def _serials_of(machine: TlsConnection) -> tuple[int, ...]:
     return tuple(int(one["serialNumber"], 16) for one in machine.chain(verified=False))
 
 

@@ -34,12 +34,12 @@ class Expiry(NamedTuple):
         return (self.at - now) / DAY_SECONDS
 
 
-def first_expiry(pem: bytes, *, of_authorities: bool = False) -> Expiry | None:
+def first_expiry(pem: bytes, *, is_ca_bundle: bool = False) -> Expiry | None:
     """Return the earliest expiry among a file's certificates, or None if none can be parsed.
 
     Args:
         pem: the file's content.
-        of_authorities: the file is a CA bundle, not a chain, so only the latest certificate per subject counts.
+        is_ca_bundle: the file is a CA bundle, not a chain, so only the latest certificate per subject counts.
     """
     from cryptography import x509  # takes a tenth of a second to load
 
@@ -50,7 +50,7 @@ def first_expiry(pem: bytes, *, of_authorities: bool = False) -> Expiry | None:
             found.append(Expiry(certificate.not_valid_after_utc.timestamp(), certificate.subject.rfc4514_string()))
         except (ValueError, x509.InvalidVersion) as error:  # OpenSSL is more lenient than this library
             log.warning("cannot parse a certificate, so its expiry is not monitored: %s", error)
-    if of_authorities:
+    if is_ca_bundle:
         found = list({one.subject: one for one in sorted(found)}.values())
     return min(found, default=None)
 

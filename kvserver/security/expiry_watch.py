@@ -18,7 +18,7 @@ from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS, Expiry, fir
 
 log = logging.getLogger(__name__)
 
-LOOK_SECONDS = 60.0
+POLL_SECONDS = 60.0
 """The interval between expiry checks."""
 
 
@@ -35,13 +35,13 @@ class ExpiryWatch:
         self._now = now
         self._files: list[CertificateFile] = []
         self._expiries: dict[CertificateFile, Expiry] = {}
-        self._told: dict[str, int] = {}
+        self._warned_at_days: dict[str, int] = {}
         """Whole days left at the last warning, by path."""
 
     async def run(self) -> None:
         """Poll until cancelled."""
         while self._sides:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             await self.poll()
 
     async def poll(self) -> None:
@@ -52,8 +52,8 @@ class ExpiryWatch:
             self._files = files
         for file, expiry in self._expiries.items():
             days = expiry.days_left(self._now())
-            if days < WARNING_DAYS and self._told.get(file.path) != floor(days):
-                self._told[file.path] = floor(days)
+            if days < WARNING_DAYS and self._warned_at_days.get(file.path) != floor(days):
+                self._warned_at_days[file.path] = floor(days)
                 log.log(
                     logging.WARNING if days > 0 else logging.ERROR,
                     "a certificate %s: replace the file, no restart is needed",
@@ -79,5 +79,5 @@ class ExpiryWatch:
 
 
 def _expiries_of(files: Sequence[CertificateFile]) -> dict[CertificateFile, Expiry]:
-    found = {file: first_expiry(file.pem, of_authorities=file.flag.endswith("ca-file")) for file in files}
+    found = {file: first_expiry(file.pem, is_ca_bundle=file.flag.endswith("ca-file")) for file in files}
     return {file: expiry for file, expiry in found.items() if expiry is not None}

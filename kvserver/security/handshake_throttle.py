@@ -19,7 +19,7 @@ from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS
 T = TypeVar("T")
 
 
-class Turns:
+class HandshakeThrottle:
     """Schedules the handshake steps of one event loop.
 
     Args:
@@ -30,29 +30,29 @@ class Turns:
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Callable[[], float] = time.monotonic) -> None:
         self._loop = loop
         self._clock = clock
-        self._is_taken = False
+        self._is_busy = False
         """Whether a step has run in this iteration, or steps are queued."""
-        self._begun: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
+        self._in_progress: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._new: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 
-    async def take(self, step: Callable[[], T], *, has_begun: bool) -> T:
+    async def take(self, step: Callable[[], T], *, in_progress: bool) -> T:
         """Run a handshake step when the budget allows; return its result or raise its exception."""
-        if not self._is_taken:
-            self._is_taken = True
+        if not self._is_busy:
+            self._is_busy = True
             self._loop.call_soon(self._work)
             return step()
         done: asyncio.Future[T] = self._loop.create_future()
-        (self._begun if has_begun else self._new).append((step, done))
+        (self._in_progress if in_progress else self._new).append((step, done))
         return await done
 
     def _work(self) -> None:
         """Run queued steps until this iteration's time slice is used up."""
-        if not self._begun and not self._new:
-            self._is_taken = False
+        if not self._in_progress and not self._new:
+            self._is_busy = False
             return
         self._loop.call_soon(self._work)
         until = self._clock() + TLS_HANDSHAKES_SLICE_SECONDS
-        while waiting := self._begun or self._new:
+        while waiting := self._in_progress or self._new:
             step, done = waiting.popleft()
             if done.done():
                 continue  # cancelled while queued
@@ -65,12 +65,12 @@ class Turns:
                 break
 
 
-_turns: WeakKeyDictionary[asyncio.AbstractEventLoop, Turns] = WeakKeyDictionary()
+_throttles: WeakKeyDictionary[asyncio.AbstractEventLoop, HandshakeThrottle] = WeakKeyDictionary()
 
 
-def turns_of(loop: asyncio.AbstractEventLoop) -> Turns:
+def throttle_for(loop: asyncio.AbstractEventLoop) -> HandshakeThrottle:
     """Return the throttle of an event loop."""
-    turns = _turns.get(loop)
-    if turns is None:
-        turns = _turns[loop] = Turns(loop)
-    return turns
+    throttle = _throttles.get(loop)
+    if throttle is None:
+        throttle = _throttles[loop] = HandshakeThrottle(loop)
+    return throttle

@@ -39,10 +39,10 @@ def is_for_host(certificate: Certificate, host: str) -> bool:
     """
     address = _address_of(host)
     if address is not None:
-        return any(_address_of(one) == address for one in _alternatives(certificate, "IP Address"))
+        return any(_address_of(one) == address for one in _alt_names(certificate, "IP Address"))
     wanted = host.lower().removesuffix(".")
     label, _, parent = wanted.partition(".")
-    for name in _alternatives(certificate, "DNS"):
+    for name in _alt_names(certificate, "DNS"):
         name = name.lower().removesuffix(".")
         if name == wanted or (label and parent and name == f"*.{parent}"):
             return True
@@ -54,8 +54,8 @@ async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> b
 
     A certificate without alternative names is not bound to a machine and matches any address.
     """
-    names = _alternatives(certificate, "DNS")
-    if not names and not _alternatives(certificate, "IP Address"):
+    names = _alt_names(certificate, "DNS")
+    if not names and not _alt_names(certificate, "IP Address"):
         return True
     if is_for_host(certificate, address):
         return True
@@ -69,7 +69,7 @@ async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> b
     return False
 
 
-def _alternatives(certificate: Certificate, kind: str) -> list[str]:
+def _alt_names(certificate: Certificate, kind: str) -> list[str]:
     return [value for name, value in certificate.get("subjectAltName", ()) if name == kind]
 
 

@@ -127,7 +127,7 @@ class Authority:
             raise ValueError("the key to sign is not an elliptic curve key")
         until = self._certificate.not_valid_after_utc
         if until <= datetime.now(UTC):
-            raise StartupError(f"the CA certificate expired on {until:%Y-%m-%d}, or the system clock is wrong")
+            raise StartupError(f"the CA certificate has expired ({until:%Y-%m-%d}), or the system clock is wrong")
         subject = _subject(name) if names_user else _subject(name, NameOID.ORGANIZATIONAL_UNIT_NAME)
         builder = _builder(subject, self._certificate.subject, key, days, until=until, serial=serial)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -135,7 +135,7 @@ class Authority:
         usages = [_SERVER, _CLIENT] if is_server else [_CLIENT]
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         if hosts:
-            builder = builder.add_extension(_alternatives(hosts), critical=False)
+            builder = builder.add_extension(_alt_names(hosts), critical=False)
         builder = builder.add_extension(self._identifier(), critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
@@ -206,7 +206,7 @@ def self_signed(name: str, hosts: Sequence[str], days: int) -> Issued:
     builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     builder = builder.add_extension(x509.ExtendedKeyUsage([_SERVER, _CLIENT]), critical=False)
     if hosts:
-        builder = builder.add_extension(_alternatives(hosts), critical=False)
+        builder = builder.add_extension(_alt_names(hosts), critical=False)
     return _issued(builder.sign(key, hashes.SHA256()), key)
 
 
@@ -239,7 +239,7 @@ def _read(path: Path, hosts: Sequence[str]) -> x509.Certificate | None:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (OSError, ValueError, x509.ExtensionNotFound):
         return None
-    return certificate if all(one in names for one in _alternatives(hosts)) else None
+    return certificate if all(one in names for one in _alt_names(hosts)) else None
 
 
 def _renewal_of(certificate: x509.Certificate) -> datetime:
@@ -289,7 +289,7 @@ def _usage(*, signs_others: bool) -> x509.KeyUsage:
     )
 
 
-def _alternatives(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
+def _alt_names(hosts: Sequence[str]) -> x509.SubjectAlternativeName:
     names: list[x509.GeneralName] = []
     for host in hosts:
         try:

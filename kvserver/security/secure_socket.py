@@ -12,8 +12,8 @@ import weakref
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvserver.security.handshake_throttle import turns_of
-from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsMachine
+from kvserver.security.handshake_throttle import throttle_for
+from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsConnection
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -37,10 +37,10 @@ class SecureSocket(socket.socket):
         machine: the connection's TLS state.
     """
 
-    def __init__(self, sock: socket.socket, machine: TlsMachine) -> None:
+    def __init__(self, sock: socket.socket, machine: TlsConnection) -> None:
         super().__init__(sock.family, sock.type, sock.proto, fileno=sock.detach())
         self.setblocking(False)
-        self._machine: TlsMachine | None = machine
+        self._machine: TlsConnection | None = machine
         self._read_ahead = b""
         self._unsent = b""
         self._unsent_of = 0
@@ -48,14 +48,14 @@ class SecureSocket(socket.socket):
         machine.abort = weakref.WeakMethod(self.abort)
 
     @property
-    def machine(self) -> TlsMachine:
+    def machine(self) -> TlsConnection:
         """The connection's TLS state; unavailable after :meth:`dup` or :meth:`release`."""
         assert self._machine is not None
         return self._machine
 
     # -- handshake ------------------------------------------------------------------------------------------------
 
-    async def shake_hands(self, patience_seconds: float, received: bytes = b"") -> None:
+    async def handshake(self, timeout_seconds: float, received: bytes = b"") -> None:
         """Complete the handshake.
 
         Args:
@@ -66,14 +66,14 @@ class SecureSocket(socket.socket):
             OSError: the handshake failed: ``ssl.SSLError`` if negotiation fails, ``TimeoutError`` for a slow peer.
         """
         loop = asyncio.get_running_loop()
-        turns = turns_of(loop)
-        has_begun = False
-        while not await turns.take(partial(self._step, received), has_begun=has_begun):
-            has_begun = True
+        throttle = throttle_for(loop)
+        in_progress = False
+        while not await throttle.take(partial(self._step, received), in_progress=in_progress):
+            in_progress = True
             began = loop.time()
-            async with asyncio.timeout(patience_seconds):
+            async with asyncio.timeout(timeout_seconds):
                 received = await self.receive()
-            patience_seconds -= loop.time() - began
+            timeout_seconds -= loop.time() - began
             if not received:
                 raise ConnectionResetError("the connection was closed during the TLS handshake")
         # The first request may come with the last message of the handshake.
@@ -83,7 +83,7 @@ class SecureSocket(socket.socket):
         """Advance the handshake, which may take milliseconds of CPU; return whether it is complete."""
         machine = self.machine
         try:
-            return machine.shake_hands(received)
+            return machine.handshake(received)
         finally:
             output = machine.output()
             if output:
@@ -202,7 +202,7 @@ class SecureSocket(socket.socket):
         other._finished = self._finished
         return other
 
-    def release(self) -> tuple[socket.socket, TlsMachine, bytes]:
+    def release(self) -> tuple[socket.socket, TlsConnection, bytes]:
         """Detach and return the plain socket, the TLS state and any unread plaintext."""
         machine, self._machine = self.machine, None
         return socket.socket(self.family, self.type, self.proto, fileno=self.detach()), machine, self._read_ahead
@@ -212,10 +212,10 @@ class SecureSocket(socket.socket):
         if self._finished or self._machine is None:
             return
         self._finished = True
-        farewell = self._machine.farewell()
-        if farewell and not self._unsent:
+        close_notify = self._machine.close_notify()
+        if close_notify and not self._unsent:
             try:
-                super().send(farewell)
+                super().send(close_notify)
             except OSError:
                 pass  # the peer is gone or not reading; it will see the connection close
 

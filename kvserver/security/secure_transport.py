@@ -11,7 +11,7 @@ import ssl
 import weakref
 from typing import Any, cast
 
-from kvserver.security.tls_connection import TlsMachine
+from kvserver.security.tls_connection import TlsConnection
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
         received: plaintext that was already decrypted.
     """
 
-    def __init__(self, machine: TlsMachine, protocol: asyncio.Protocol, received: bytes = b"") -> None:
+    def __init__(self, machine: TlsConnection, protocol: asyncio.Protocol, received: bytes = b"") -> None:
         super().__init__()
         self._machine = machine
         self._decrypt = machine.decrypt
@@ -90,20 +90,20 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
 
     def write_eof(self) -> None:
         """Send close_notify and close the write side."""
-        self._say_farewell()
+        self._send_close_notify()
         self._plain.write_eof()
 
     def close(self) -> None:
         """Flush buffered data, then close the connection."""
         if not self._plain.is_closing():
-            self._say_farewell()
+            self._send_close_notify()
             self._plain.close()
 
-    def _say_farewell(self) -> None:
+    def _send_close_notify(self) -> None:
         if not self._is_finished:
             self._is_finished = True
-            self._plain.write(self._machine.farewell())
-            self._encrypt = _nothing
+            self._plain.write(self._machine.close_notify())
+            self._encrypt = _discard
 
     def abort(self) -> None:
         """Abort the connection immediately, or as soon as it is established."""
@@ -142,6 +142,6 @@ class SecureTransport(asyncio.Transport, asyncio.Protocol):
         self._plain.resume_reading()
 
 
-def _nothing(data: object) -> bytes:
+def _discard(data: object) -> bytes:
     """Discard data written after close_notify."""
     return b""

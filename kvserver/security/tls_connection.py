@@ -25,7 +25,7 @@ RECORD_BYTES_MAX = 16_384
 """The maximum plaintext size of one TLS record."""
 
 
-class TlsMachine:
+class TlsConnection:
     """Encrypts and decrypts one connection. Hot path: every encrypted byte passes through it.
 
     Args:
@@ -41,8 +41,8 @@ class TlsMachine:
 
     __slots__ = (
         "__weakref__",
+        "_has_partial_record",
         "_incoming",
-        "_is_amid",
         "_outgoing",
         "_read",
         "_tls",
@@ -59,7 +59,7 @@ class TlsMachine:
         session = getattr(self._tls, "_sslobj", self._tls)  # bypass the wrapper: saves two calls per request
         self._read = session.read
         self._write = session.write
-        self._is_amid = True
+        self._has_partial_record = True
         """Whether a partial record may be buffered."""
         self.common_name = ""
         self.is_ended = False
@@ -67,7 +67,7 @@ class TlsMachine:
 
     # -- handshake ------------------------------------------------------------------------------------------------
 
-    def shake_hands(self, received: bytes = b"") -> bool:
+    def handshake(self, received: bytes = b"") -> bool:
         """Advance the handshake and return whether it is complete. Send :meth:`output` in either case.
 
         Raises:
@@ -126,22 +126,22 @@ class TlsMachine:
         read = self._read
         try:
             # Plaintext is shorter than its record, and an oversized buffer costs time.
-            data = read(size if 0 < size < RECORD_BYTES_MAX and not self._is_amid else RECORD_BYTES_MAX)
+            data = read(size if 0 < size < RECORD_BYTES_MAX and not self._has_partial_record else RECORD_BYTES_MAX)
         except ssl.SSLWantReadError:
-            self._is_amid = True
+            self._has_partial_record = True
             return b""
         except ssl.SSLZeroReturnError:
             data = b""
         if not incoming.pending and data:
-            self._is_amid = False
+            self._has_partial_record = False
             return data  # the common case: one record
-        self._is_amid = True
+        self._has_partial_record = True
         pieces = []
         try:
             while data:
                 pieces.append(data)
                 if not incoming.pending:
-                    self._is_amid = False
+                    self._has_partial_record = False
                     break
                 data = read(RECORD_BYTES_MAX)
             else:
@@ -161,7 +161,7 @@ class TlsMachine:
         """Return pending protocol output, such as handshake messages and alerts."""
         return self._outgoing.read()
 
-    def farewell(self) -> bytes:
+    def close_notify(self) -> bytes:
         """Return the close_notify record, which distinguishes EOF from a truncated connection."""
         try:
             self._tls.unwrap()

@@ -9,7 +9,7 @@ from collections.abc import Coroutine
 log = logging.getLogger("kvserver.duties")
 
 
-def begin_duty(work: Coroutine[None, None, None], what: str) -> asyncio.Task[None]:
+def start_background_task(work: Coroutine[None, None, None], what: str) -> asyncio.Task[None]:
     """Start a task and log its failure immediately, since nothing awaits it until shutdown.
 
     Args:

@@ -90,7 +90,7 @@ def tune_interpreter() -> None:
     sys.setswitchinterval(limits.THREAD_SWITCH_SECONDS)
 
 
-def spare_what_is_loaded() -> None:
+def freeze_heap() -> None:
     """Exclude the loaded code and store from cyclic garbage collection.
 
     The collector does not track the store's values (bytes), but it tracks their containers, and a full collection over

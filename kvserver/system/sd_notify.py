@@ -10,7 +10,7 @@ import sys
 log = logging.getLogger("kvserver.supervisor")
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Notify systemd that this process is ready, if it runs in a ``Type=notify`` unit."""
     if sys.platform == "win32":
         return

@@ -27,7 +27,7 @@ from kvserver import limits
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.web.exchange import CLOSE, ParsedHeaders, Phase
 from kvserver.web.http1 import TornadoExchange
-from kvserver.web.http1_fast_path import DirectConnection, PlainHeads
+from kvserver.web.http1_fast_path import FastPathConnection, HeadCache
 from kvserver.web.routing import Site
 
 log = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class _Http1(HTTP1Connection):
         return found
 
 
-class _Served:
+class _TornadoConnection:
     """A connection served by Tornado, with its timeout state."""
 
     __slots__ = ("exchange", "mark", "phase", "seen", "since", "stream", "task")
@@ -127,39 +127,39 @@ class HttpConnections:
             max_header_size=limits.HTTP_HEAD_BYTES_MAX, max_body_size=limits.HTTP_DRAIN_BYTES_MAX
         )
         self._heads: dict[bytes, tuple[str, ParsedHeaders]] = {}
-        self._plain_heads = PlainHeads(site)
-        self._direct: set[DirectConnection] = set()
-        self._served: set[_Served] = set()
+        self._head_cache = HeadCache(site)
+        self._fast_path: set[FastPathConnection] = set()
+        self._served: set[_TornadoConnection] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._requests_ended = 0
 
     @property
     def connection_count(self) -> int:
         """The number of open connections."""
-        return len(self._direct) + len(self._served)
+        return len(self._fast_path) + len(self._served)
 
     @property
     def requests_total(self) -> int:
         """Requests read so far."""
-        return self._requests_ended + sum(connection.requests for connection in self._direct)
+        return self._requests_ended + sum(connection.requests for connection in self._fast_path)
 
     def serve(self, sock: socket.socket, peer: str) -> None:
         """Serve a connected, non-blocking socket until it closes."""
         name = sock.machine.common_name if isinstance(sock, SecureSocket) else ""
-        connection = DirectConnection(
-            self._site, self._plain_heads, sock, peer, name, hand_over=self._take_over, on_close=self._forget
+        connection = FastPathConnection(
+            self._site, self._head_cache, sock, peer, name, hand_over=self._take_over, on_close=self._forget
         )
-        self._direct.add(connection)
+        self._fast_path.add(connection)
         connection.start()
 
-    def _forget(self, connection: DirectConnection) -> None:
-        self._direct.discard(connection)
+    def _forget(self, connection: FastPathConnection) -> None:
+        self._fast_path.discard(connection)
         self._requests_ended += connection.requests
 
-    def _take_over(self, connection: DirectConnection, received: bytes) -> None:
+    def _take_over(self, connection: FastPathConnection, received: bytes) -> None:
         """Move a connection from the fast path to Tornado."""
         self._forget(connection)
-        served = _Served(_Stream(connection.sock, received))
+        served = _TornadoConnection(_Stream(connection.sock, received))
         self._served.add(served)
         served.task = asyncio.get_running_loop().create_task(
             self._serve(served, connection.peer, connection.certificate_name)
@@ -167,7 +167,7 @@ class HttpConnections:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
 
-    async def _serve(self, served: _Served, peer: str, certificate_name: str) -> None:
+    async def _serve(self, served: _TornadoConnection, peer: str, certificate_name: str) -> None:
         stream = served.stream
         try:
             while True:
@@ -204,7 +204,7 @@ class HttpConnections:
         now = time.monotonic()
         for served in list(self._served):
             exchange = served.exchange
-            if exchange is None or exchange.phase is Phase.ANSWER or exchange.is_stream:
+            if exchange is None or exchange.phase is Phase.RESPONSE or exchange.is_stream:
                 continue
             received = served.stream.bytes_received
             if exchange.phase is Phase.HEAD:
@@ -228,7 +228,7 @@ class HttpConnections:
 
     def close_idle(self) -> None:
         """Close the connections that have no request in flight."""
-        for connection in [one for one in self._direct if not one.is_busy]:
+        for connection in [one for one in self._fast_path if not one.is_busy]:
             connection.close()
         for served in list(self._served):
             exchange = served.exchange
@@ -237,7 +237,7 @@ class HttpConnections:
 
     def abort(self) -> None:
         """Abort all connections immediately."""
-        for connection in list(self._direct):
+        for connection in list(self._fast_path):
             connection.close()
         for served in list(self._served):
             served.stream.close()
@@ -248,7 +248,7 @@ class HttpConnections:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for call in [*(one.call for one in self._direct), *(one.exchange for one in self._served)]:
+        for call in [*(one.call for one in self._fast_path), *(one.exchange for one in self._served)]:
             if call is not None:
                 call.stop()
         self.abort()

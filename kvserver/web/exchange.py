@@ -43,7 +43,7 @@ class Phase(Enum):
 
     HEAD = 1
     BODY = 2
-    ANSWER = 3
+    RESPONSE = 3
 
 
 class PendingCall(Protocol):
@@ -114,7 +114,7 @@ class ParsedHeaders(HTTPHeaders):
         self.target: Target | None = None
         self.cors = b""
         self.connection = b""
-        self._asked: dict[object, str | None] = {}
+        self._lookups: dict[object, str | None] = {}
         self._complete = False
 
     # Tornado looks up the same five headers on every request, so lookups on a shared head are cached.
@@ -122,21 +122,21 @@ class ParsedHeaders(HTTPHeaders):
     def complete(self) -> ParsedHeaders:
         """Mark the headers as complete, which enables the lookup cache; return self."""
         self._complete = True
-        self._asked.clear()
+        self._lookups.clear()
         return self
 
     def get(self, name: str, default: str | None = None) -> str | None:  # type: ignore[override]
         """Return a header's value."""
-        value = self._asked[name] if name in self._asked else self._ask(name)
+        value = self._lookups[name] if name in self._lookups else self._lookup(name)
         return default if value is None else value
 
     def __contains__(self, name: object) -> bool:
-        return (self._asked[name] if name in self._asked else self._ask(name)) is not None
+        return (self._lookups[name] if name in self._lookups else self._lookup(name)) is not None
 
-    def _ask(self, name: object) -> str | None:
+    def _lookup(self, name: object) -> str | None:
         value = super().get(str(name))
         if self._complete:
-            self._asked[name] = value
+            self._lookups[name] = value
         return value
 
 
@@ -159,7 +159,7 @@ class Router(Protocol):
         """Return the target to use instead of ``target`` when the client certificate names a user."""
         ...
 
-    def refuse_body(self, exchange: Exchange, size: int) -> None:
+    def reject_body(self, exchange: Exchange, size: int) -> None:
         """Reject a request whose body exceeds the limit."""
         ...
 
@@ -211,13 +211,13 @@ class Exchange:
 
     def __init__(self, site: Router, peer: str, certificate_name: str = "") -> None:
         self._site = site
-        self._answered = False
+        self._responded = False
         self.peer = peer
         self.certificate_name = certificate_name
         self.call: PendingCall | None = None
         self.phase = Phase.HEAD
 
-    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+    def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         """Write a complete response with the given body parts and a Content-Length of ``size``."""
         raise NotImplementedError
 
@@ -239,16 +239,16 @@ class Exchange:
 
     def send_large_message(self, pieces: list[bytes]) -> None:
         """Respond with an RPC message in parts, without joining them."""
-        if not self._answered:
-            self._answered = True
+        if not self._responded:
+            self._responded = True
             self.call = None
-            self._answer(200, MESSAGE_TYPE, pieces, sum(map(len, pieces)))
+            self._respond(200, MESSAGE_TYPE, pieces, sum(map(len, pieces)))
 
     def _send(self, status: int, headers: bytes, body: bytes) -> None:
-        if not self._answered:
-            self._answered = True
+        if not self._responded:
+            self._responded = True
             self.call = None
-            self._answer(status, headers, (body if self.start_line.method != "HEAD" else b"",), len(body))
+            self._respond(status, headers, (body if self.start_line.method != "HEAD" else b"",), len(body))
 
     def _http1_head(self, status: int, headers: bytes, size: int) -> bytes:
         """Return an HTTP/1.1 response head."""
@@ -308,7 +308,7 @@ class StreamingExchange(Exchange):
     def on_body(self, data: bytes, is_last: bool) -> None:
         """Handle a chunk of the request body."""
         if is_last:
-            self.phase = Phase.ANSWER
+            self.phase = Phase.RESPONSE
         if self._stream is not None:
             self._stream.receive(data)
             if is_last:
@@ -318,7 +318,7 @@ class StreamingExchange(Exchange):
         if self._body_bytes > self._site.body_bytes_max:
             self._body.clear()
             if is_last or self._body_bytes > limits.HTTP_DRAIN_BYTES_MAX:
-                self._site.refuse_body(self, self._body_bytes)
+                self._site.reject_body(self, self._body_bytes)
             return
         if data:
             self._body.append(data)
@@ -327,7 +327,7 @@ class StreamingExchange(Exchange):
 
     def on_closed(self) -> None:
         """Handle a client disconnect."""
-        self._answered = True
+        self._responded = True
         if self._stream is not None:
             self._stream.connection_closed()
         if self.call is not None:

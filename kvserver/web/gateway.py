@@ -119,8 +119,8 @@ class Rpc:
         self.handler = handler
         self.request = codec_of(method.input_type)
         self.response = codec_of(method.output_type)
-        self.takes_stream = method.client_streaming
-        self.answers_stream = method.server_streaming
+        self.client_streaming = method.client_streaming
+        self.server_streaming = method.server_streaming
         self.plain_head = CallHead(self.path, _NO_METADATA, None)
         self.missing = f"unknown method {method.name} for service {service}"
 
@@ -192,7 +192,7 @@ def stream_error_body(code: int, message: str) -> bytes:
     )
 
 
-def _unwritable(rpc: Rpc, error: Exception) -> KvError:
+def _encoding_error(rpc: Rpc, error: Exception) -> KvError:
     """Log that a response cannot be encoded as JSON, and return the error for the client."""
     log.error("cannot encode a response of %s as JSON", rpc.path.decode(), exc_info=error)
     return KvError(f"the call was executed, but its response cannot be encoded as JSON: {error}", Code.INTERNAL)
@@ -254,11 +254,11 @@ class UnaryCall:
             self.respond_in_parts(stream_id, [message])
         elif self._take():
             try:
-                answer = self._rpc.response.to_json(message)
+                response = self._rpc.response.to_json(message)
             except Exception as error:
                 self._converted(error)
             else:
-                self._exchange.send_message(answer)
+                self._exchange.send_message(response)
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
         """Respond with a large serialized message, unless the client has disconnected."""
@@ -269,7 +269,7 @@ class UnaryCall:
     def _converted(self, result: list[bytes] | Exception) -> None:
         self._conversion = None
         if isinstance(result, Exception):
-            error = _unwritable(self._rpc, result)
+            error = _encoding_error(self._rpc, result)
             self._exchange.send_json(500, error_body(error.code, error.message))
         else:
             self._exchange.send_large_message(result)
@@ -320,7 +320,7 @@ class StreamCall:
         self._rpc = rpc
         self._bytes_max = message_bytes_max
         self._splitter = Splitter()
-        self._unary_answer: bytes | None = None
+        self._unary_response: bytes | None = None
         self._handler: StreamHandler | None = None
         self._started = False
         self._half_closed = False
@@ -366,7 +366,7 @@ class StreamCall:
         try:
             for value in self._splitter.finish():
                 self._message(value)
-            if not self._rpc.takes_stream and self._handler is None:
+            if not self._rpc.client_streaming and self._handler is None:
                 self._message(b"{}")
         except JsonError as error:
             self._malformed(error)
@@ -374,7 +374,7 @@ class StreamCall:
         self._half_close()
 
     def _message(self, value: bytes) -> None:
-        if self._half_closed or (not self._rpc.takes_stream and self._handler is not None):
+        if self._half_closed or (not self._rpc.client_streaming and self._handler is not None):
             return  # like Go's decoder, ignore everything after a unary request's first value
         message = self._rpc.request.from_json(value)
         handler = self._open_handler()
@@ -386,7 +386,7 @@ class StreamCall:
             log.info("malformed request stream from %s: %s", self.peer, error)
             self._half_close()
             return
-        code = Code.UNKNOWN if self._rpc.takes_stream else Code.INVALID_ARGUMENT
+        code = Code.UNKNOWN if self._rpc.client_streaming else Code.INVALID_ARGUMENT
         self.closed = True
         self._stop_timer()
         self._exchange.send_json(HTTP_STATUS[code], error_body(code, str(error)))
@@ -426,8 +426,8 @@ class StreamCall:
         """Send one serialized message."""
         if self.closed:
             return
-        if not self._rpc.answers_stream:
-            self._unary_answer = message
+        if not self._rpc.server_streaming:
+            self._unary_response = message
         elif self._unconverted or (
             len(message) > limits.JSON_SLICE_BYTES and not has_few_values(self._rpc.response, message)
         ):
@@ -445,7 +445,7 @@ class StreamCall:
 
     def send_in_parts(self, *parts: bytes) -> None:
         """Send one large serialized message."""
-        if not self._rpc.answers_stream:
+        if not self._rpc.server_streaming:
             self.send(b"".join(parts))
         elif not self.closed:
             self._unconverted.append(parts)
@@ -459,12 +459,12 @@ class StreamCall:
             return
         self.closed = True
         self._stop_timer()
-        if not self._rpc.answers_stream:
-            if code or self._unary_answer is None:
+        if not self._rpc.server_streaming:
+            if code or self._unary_response is None:
                 code = code or Code.INTERNAL
                 self._exchange.send_json(HTTP_STATUS.get(code, 500), error_body(code, message))
             else:
-                self._exchange.send_message(self._rpc.response.to_json(self._unary_answer))
+                self._exchange.send_message(self._rpc.response.to_json(self._unary_response))
             return
         if code:
             self._end = stream_error_body(code, message)
@@ -477,12 +477,12 @@ class StreamCall:
 
     def stop(self) -> None:
         """End the stream because the server is shutting down."""
-        self._give_up(StoppedError())
+        self._abort(StoppedError())
 
     def _expire(self) -> None:
-        self._give_up(DeadlineExceededError())
+        self._abort(DeadlineExceededError())
 
-    def _give_up(self, error: KvError) -> None:
+    def _abort(self, error: KvError) -> None:
         if self.closed:
             return
         self.finish(error.code, error.message)
@@ -516,10 +516,10 @@ class StreamCall:
     def _converted(self, result: list[bytes] | Exception) -> None:
         self._conversion = None
         if isinstance(result, Exception):
-            error = _unwritable(self._rpc, result)
+            error = _encoding_error(self._rpc, result)
             self._unconverted.clear()
             if not self.closed:
-                self._give_up(error)
+                self._abort(error)
                 return
             self._end = stream_error_body(error.code, error.message)
         else:

@@ -12,21 +12,21 @@ import socket
 from collections.abc import Callable, Coroutine
 
 from kvserver import limits
-from kvserver.security.credentials import CertificateRefusedError, Credentials
-from kvserver.security.handshake_errors import meaning_of
+from kvserver.security.credentials import CertificateRejectedError, Credentials
+from kvserver.security.handshake_errors import describe_handshake_error
 from kvserver.security.secure_socket import SecureSocket
-from kvserver.web.protocols import ENCRYPTED_PORT, PEEK_BYTES, Protocol, explanation, recognise
+from kvserver.web.protocols import ENCRYPTED_PORT, PEEK_BYTES, Protocol, detect_protocol, wrong_protocol_response
 
 log = logging.getLogger(__name__)
 
 HandOver = Callable[[str, SecureSocket, str, bytes], None]
 """Receives the protocol, the connection, the peer's address and the peeked plaintext."""
 
-Refuse = Callable[[str, str, bytes], None]
+OnReject = Callable[[str, str, bytes], None]
 """Receives the peer's address, the reason for rejecting it, and its first bytes."""
 
 
-def attend(sock: socket.socket, work: Coroutine[None, None, None], tasks: set[asyncio.Task[None]]) -> None:
+def spawn_for_socket(sock: socket.socket, work: Coroutine[None, None, None], tasks: set[asyncio.Task[None]]) -> None:
     """Run a connection's coroutine in a task, tracked in ``tasks`` until it finishes.
 
     The coroutine closes the socket. A task cancelled before it starts never runs the coroutine, so the socket is closed
@@ -43,7 +43,7 @@ def attend(sock: socket.socket, work: Coroutine[None, None, None], tasks: set[as
     task.add_done_callback(ended)
 
 
-class Handshakes:
+class TlsAcceptor:
     """Performs the TLS handshake on accepted connections.
 
     Args:
@@ -52,10 +52,10 @@ class Handshakes:
         refuse: called for each rejected connection.
     """
 
-    def __init__(self, credentials: Credentials, hand_over: HandOver, refuse: Refuse) -> None:
+    def __init__(self, credentials: Credentials, hand_over: HandOver, refuse: OnReject) -> None:
         self._credentials = credentials
         self._hand_over = hand_over
-        self._refuse = refuse
+        self._on_reject = refuse
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
@@ -64,7 +64,7 @@ class Handshakes:
 
     def begin(self, sock: socket.socket, peer: str) -> None:
         """Start the handshake on a newly accepted connection."""
-        attend(sock, self._secure(sock, peer), self._tasks)
+        spawn_for_socket(sock, self._secure(sock, peer), self._tasks)
 
     def close(self) -> None:
         """Cancel the handshakes in progress."""
@@ -77,7 +77,7 @@ class Handshakes:
             secure = self._credentials.accept(sock)
         except OSError as error:
             sock.close()
-            self._refuse(peer, f"failed before its TLS handshake: {error}", first)
+            self._on_reject(peer, f"failed before its TLS handshake: {error}", first)
             return
         try:
             async with asyncio.timeout(limits.TLS_HANDSHAKE_SECONDS):
@@ -86,21 +86,25 @@ class Handshakes:
                 log.debug("connection of %s closed before its first byte", peer)
                 secure.close()
                 return
-            if recognise(received) != Protocol.TLS:
-                self._refuse(peer, f"does not speak TLS, but {ENCRYPTED_PORT}", received[:PEEK_BYTES])
+            if detect_protocol(received) != Protocol.TLS:
+                self._on_reject(peer, f"does not speak TLS, but {ENCRYPTED_PORT}", received[:PEEK_BYTES])
                 plain, _, _ = secure.release()
-                await dismiss(plain, explanation(ENCRYPTED_PORT))
+                await linger_close(plain, wrong_protocol_response(ENCRYPTED_PORT))
                 return
-            await secure.shake_hands(limits.TLS_HANDSHAKE_SECONDS, received)
+            await secure.handshake(limits.TLS_HANDSHAKE_SECONDS, received)
             async with asyncio.timeout(limits.TLS_HANDSHAKE_SECONDS):
                 await self._credentials.check(secure, _address_in(peer))
                 protocol, first = await _protocol_of(secure)
-        except (CertificateRefusedError, OSError) as error:
-            reason = f"failed in its TLS handshake: {meaning_of(error)}" if isinstance(error, OSError) else str(error)
+        except (CertificateRejectedError, OSError) as error:
+            reason = (
+                f"failed in its TLS handshake: {describe_handshake_error(error)}"
+                if isinstance(error, OSError)
+                else str(error)
+            )
             if isinstance(error, TimeoutError):
                 reason = "did not complete its TLS handshake in time"
-            self._refuse(peer, reason, first)
-            await dismiss(secure)
+            self._on_reject(peer, reason, first)
+            await linger_close(secure)
         except BaseException:
             secure.close()
             raise
@@ -123,7 +127,7 @@ async def _protocol_of(sock: SecureSocket) -> tuple[str, bytes]:
         if not data:
             raise ConnectionResetError("closed after the handshake")
         first += data
-        protocol = recognise(first)
+        protocol = detect_protocol(first)
         if protocol is not None:
             sock.unread(first)
             return protocol, first[:PEEK_BYTES]
@@ -138,13 +142,13 @@ def _address_in(peer: str) -> str:
     return peer.rpartition(":")[0].strip("[]")
 
 
-async def dismiss(sock: socket.socket, farewell: bytes = b"") -> None:
+async def linger_close(sock: socket.socket, response: bytes = b"") -> None:
     """Close a connection after draining its input: unread bytes would cause a reset and lose the response."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(limits.DISMISSAL_SECONDS):
-            if farewell:
-                await loop.sock_sendall(sock, farewell)
+            if response:
+                await loop.sock_sendall(sock, response)
             if isinstance(sock, SecureSocket):
                 sock.finish()
             sock.shutdown(socket.SHUT_WR)

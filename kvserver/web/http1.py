@@ -41,7 +41,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
             return
         length = headers.get("Content-Length") or ""
         if length.isdecimal() and len(length) < 20 and int(length) > limits.HTTP_DRAIN_BYTES_MAX:
-            self._site.refuse_body(self, int(length))
+            self._site.reject_body(self, int(length))
 
     def data_received(self, chunk: bytes) -> None:
         """Handle a chunk of the request body."""
@@ -57,7 +57,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     # -- responses ----------------------------------------------------------------------------------------------------
 
-    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+    def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         self._write_rest(deque((self._http1_head(status, headers, size), *body)))
 
     def _write_rest(self, pieces: deque[bytes]) -> None:
@@ -70,7 +70,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     def start_stream(self, status: int, headers: bytes) -> None:
         """Write the head of a streaming response."""
-        if self._answered:
+        if self._responded:
             return
         parsed = HTTPHeaders.parse((self.headers.cors + headers + date_line()).decode("latin1"))
         if self.start_line.version == "HTTP/1.0" or self._site.is_stopping:
@@ -81,7 +81,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     def write_chunk(self, data: bytes, written: Callable[[], None]) -> None:
         """Write a response chunk; ``written`` is called once the socket has accepted it."""
-        if not self._answered:
+        if not self._responded:
             self._write(data, written)
 
     def _write(self, data: bytes, written: Callable[[], None]) -> None:
@@ -96,9 +96,9 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     def end_stream(self, data: bytes) -> None:
         """Write the last chunk and end the response."""
-        if self._answered:
+        if self._responded:
             return
-        self._answered = True
+        self._responded = True
         if data:
             self._forget_write(self._connection.write(data))
         self._connection.finish()

@@ -28,10 +28,10 @@ from kvserver.web.routing import Site
 log = logging.getLogger("kvserver.web.direct")
 
 _READ_BYTES = 65_536
-_NOT_PLAIN_HEADERS = ("Transfer-Encoding", "Expect", "Upgrade")
+_SLOW_PATH_HEADERS = ("Transfer-Encoding", "Expect", "Upgrade")
 
 
-class PlainHead:
+class SimpleHead:
     """The parsed head of a simple request, cached by its raw bytes."""
 
     __slots__ = ("body_bytes", "headers", "start_line", "target")
@@ -43,14 +43,14 @@ class PlainHead:
         self.target = target
 
 
-class PlainHeads:
+class HeadCache:
     """A cache of parsed request heads; heads that need Tornado map to None."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._heads: dict[bytes, PlainHead | None] = {}
+        self._heads: dict[bytes, SimpleHead | None] = {}
 
-    def get(self, data: bytes) -> PlainHead | None:
+    def get(self, data: bytes) -> SimpleHead | None:
         """Return the parsed head, or None if the request is not simple."""
         try:
             return self._heads[data]
@@ -62,7 +62,7 @@ class PlainHeads:
                 self._heads[data] = head
             return head
 
-    def _read(self, data: bytes) -> PlainHead | None:
+    def _read(self, data: bytes) -> SimpleHead | None:
         text = data.decode("latin1")
         line, _, rest = text.partition("\r\n")
         try:
@@ -75,7 +75,7 @@ class PlainHeads:
         length = headers.get("Content-Length") or "0"
         if (
             start_line.version != "HTTP/1.1"
-            or any(name in headers for name in _NOT_PLAIN_HEADERS)
+            or any(name in headers for name in _SLOW_PATH_HEADERS)
             or (headers.get("Connection") or "keep-alive").lower() != "keep-alive"
             or not (length.isascii() and length.isdecimal() and len(length) < 10)
             or int(length) + len(data) > _READ_BYTES
@@ -84,10 +84,10 @@ class PlainHeads:
         target = self._site.target_of(start_line, headers)
         if target.is_stream or headers.connection == CLOSE:
             return None
-        return PlainHead(start_line, headers, int(length), target)
+        return SimpleHead(start_line, headers, int(length), target)
 
 
-class DirectConnection(Exchange):
+class FastPathConnection(Exchange):
     """A fast-path connection, which is also the exchange of its current request. Hot path (benchmark ``gateway``).
 
     Args:
@@ -103,13 +103,13 @@ class DirectConnection(Exchange):
     def __init__(
         self,
         site: Site,
-        heads: PlainHeads,
+        heads: HeadCache,
         sock: socket.socket,
         peer: str,
         certificate_name: str,
         *,
-        hand_over: Callable[[DirectConnection, bytes], None],
-        on_close: Callable[[DirectConnection], None],
+        hand_over: Callable[[FastPathConnection, bytes], None],
+        on_close: Callable[[FastPathConnection], None],
     ) -> None:
         super().__init__(site, peer, certificate_name)
         self.sock = sock
@@ -118,31 +118,31 @@ class DirectConnection(Exchange):
         self._hand_over = hand_over
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
-        self._kept = b""
+        self._pipelined = b""
         self._unsent: deque[bytes] | None = None  # set while a response needs several writes
-        self._refused = b""  # the rest of a partial write; TLS requires retrying with the same bytes
+        self._partial_write = b""  # the rest of a partial write; TLS requires retrying with the same bytes
         self._open = True
         self._reading = False
         self._ended = False
 
     def start(self) -> None:
         """Start reading and serve the first request."""
-        self._read_on()
+        self._resume_reading()
         self._readable()
 
     @property
     def is_busy(self) -> bool:
         """Whether a request is in flight."""
-        return self.phase is Phase.ANSWER
+        return self.phase is Phase.RESPONSE
 
     def close(self) -> None:
         """Close the connection."""
         if not self._open:
             return
         self._open = False
-        self._answered = True
-        self._read_no_more()
-        self._write_no_more()
+        self._responded = True
+        self._pause_reading()
+        self._stop_writing()
         self.sock.close()
         if self.call is not None:
             self.call.closed()
@@ -151,12 +151,12 @@ class DirectConnection(Exchange):
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         if not self._reading:
             self._reading = True
             self._loop.add_reader(self.sock.fileno(), self._readable)
 
-    def _read_no_more(self) -> None:
+    def _pause_reading(self) -> None:
         if self._reading:
             self._reading = False
             self._loop.remove_reader(self.sock.fileno())
@@ -171,14 +171,14 @@ class DirectConnection(Exchange):
             self.close()
             return
         if not data:
-            if self.phase is Phase.ANSWER:
+            if self.phase is Phase.RESPONSE:
                 self._ended = True  # the client may have half-closed and still expect the response
-                self._read_no_more()
+                self._pause_reading()
             else:
                 self.close()
-        elif self.phase is Phase.ANSWER:
-            self._kept = data  # a pipelined request: stop reading until the current response is sent
-            self._read_no_more()
+        elif self.phase is Phase.RESPONSE:
+            self._pipelined = data  # a pipelined request: stop reading until the current response is sent
+            self._pause_reading()
         else:
             self._request(data)
 
@@ -191,12 +191,12 @@ class DirectConnection(Exchange):
             self.close()
             return
         if head is None or len(data) != end + head.body_bytes:
-            self._leave(data)
+            self._fall_back(data)
             return
         self.start_line = head.start_line
         self.headers = head.headers
-        self.phase = Phase.ANSWER
-        self._answered = False
+        self.phase = Phase.RESPONSE
+        self._responded = False
         self.requests += 1
         target = head.target
         if self.certificate_name:
@@ -207,16 +207,16 @@ class DirectConnection(Exchange):
             log.exception("failed to handle %s %s", head.start_line.method, head.start_line.path)
             self.send_text(500, "Internal Server Error")
 
-    def _leave(self, data: bytes) -> None:
+    def _fall_back(self, data: bytes) -> None:
         """Hand the connection over to Tornado."""
         self._open = False
-        self._answered = True
-        self._read_no_more()
+        self._responded = True
+        self._pause_reading()
         self._hand_over(self, data)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+    def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         head = self._http1_head(status, headers, size)
         if size <= limits.HTTP_WRITE_BYTES:
             self._write(head + b"".join(body))
@@ -226,9 +226,9 @@ class DirectConnection(Exchange):
     def _write_later(self, pieces: Sequence[bytes]) -> None:
         """Write the rest of a response as the socket allows, one write per loop iteration."""
         unsent = self._unsent = deque(pieces)
-        self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._refused or take_write(unsent)))
+        self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._partial_write or take_write(unsent)))
 
-    def _write_no_more(self) -> None:
+    def _stop_writing(self) -> None:
         if self._unsent is not None:
             self._unsent = None
             self._loop.remove_writer(self.sock.fileno())
@@ -243,23 +243,23 @@ class DirectConnection(Exchange):
             self.close()
             return
         if sent < len(data) or self._unsent is not None:
-            self._refused = data[sent:]
+            self._partial_write = data[sent:]
             if self._unsent is None:
                 self._write_later(())
-            if self._refused or self._unsent:
+            if self._partial_write or self._unsent:
                 return
-            self._write_no_more()
+            self._stop_writing()
         self.phase = Phase.HEAD
-        kept, self._kept = self._kept, b""
+        kept, self._pipelined = self._pipelined, b""
         if self._ended or self.closes:
             self.close()
         elif kept:
             # Defer it: a pipelining client must not monopolize the event loop.
-            self.phase = Phase.ANSWER
-            self._loop.call_soon(self._go_on, kept)
+            self.phase = Phase.RESPONSE
+            self._loop.call_soon(self._serve_pipelined, kept)
 
-    def _go_on(self, kept: bytes) -> None:
+    def _serve_pipelined(self, kept: bytes) -> None:
         if self._open:
             self.phase = Phase.HEAD
-            self._read_on()
+            self._resume_reading()
             self._request(kept)

@@ -13,7 +13,7 @@ from tornado.httputil import HTTPInputError, RequestStartLine, parse_request_sta
 
 from kvserver import limits
 from kvserver.web.exchange import ParsedHeaders, StreamingExchange, date_line
-from kvserver.web.routing import Site, refusal
+from kvserver.web.routing import Site, error_target
 from kvserver.wire.handlers import HttpFactory, HttpStream
 from kvserver.wire.headers import Field
 from kvserver.wire.response_encoding import content_length_field, http_block
@@ -33,13 +33,13 @@ class Http2Requests:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._remembered = lru_cache(limits.HTTP_HEADS_CACHED)(self._route)
+        self._cached_route = lru_cache(limits.HTTP_HEADS_CACHED)(self._route)
         self.requests_total = 0
 
     def route(self, fields: tuple[Field, ...]) -> HttpFactory:
         """Return the handler factory for requests with these headers."""
         is_small = sum(len(name) + len(value) for name, value in fields) <= limits.HTTP_HEAD_CACHED_BYTES_MAX
-        return self._remembered(fields) if is_small else self._route(fields)
+        return self._cached_route(fields) if is_small else self._route(fields)
 
     def _route(self, fields: tuple[Field, ...]) -> HttpFactory:
         texts = [(name.decode("latin1"), value.decode("latin1")) for name, value in fields]
@@ -51,7 +51,7 @@ class Http2Requests:
                 headers.add(name, value)
         except HTTPInputError as error:
             start_line = RequestStartLine(pseudo[":method"], "/", "HTTP/1.1")
-            headers.target = refusal(400, f"400 Bad Request: {error}")
+            headers.target = error_target(400, f"400 Bad Request: {error}")
         if ":authority" in pseudo:
             headers["Host"] = pseudo[":authority"]
         waits = (headers.complete().get("Expect") or "").lower() == "100-continue"
@@ -91,7 +91,7 @@ class Http2Exchange(StreamingExchange):
         if written is not None:
             written()
 
-    def _answer(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+    def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         block = _block(status, self.headers.cors, headers, date_line()) + content_length_field(size)
         if len(body) == 1:
             self.wire.respond(block, body[0])
@@ -111,7 +111,7 @@ class Http2Exchange(StreamingExchange):
 
     def end_stream(self, data: bytes) -> None:
         """Write the last chunk and end the response."""
-        self._answered = True
+        self._responded = True
         self.wire.send_body((data,))
         self.wire.end()
 

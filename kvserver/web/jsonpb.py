@@ -240,7 +240,7 @@ def _integer_reader(go_type: str, low: int, high: int) -> Read:
             raise _mismatch(value, go_type)
         text = value.strip(" \t\r\n")
         if not _INTEGER.match(text):
-            _refuse_integer_text(text, go_type)
+            _check_integer_text(text, go_type)
             return whole(text)
         number = int(text) if len(text) < 21 else high + 1
         if not low <= number <= high:
@@ -250,7 +250,7 @@ def _integer_reader(go_type: str, low: int, high: int) -> Read:
     return read
 
 
-def _refuse_integer_text(text: str, go_type: str) -> None:
+def _check_integer_text(text: str, go_type: str) -> None:
     """Raise Go's error for a string that should hold an integer, unless it is a number in another notation."""
     if not text:
         raise JsonError("unexpected end of JSON input")

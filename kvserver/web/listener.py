@@ -28,9 +28,9 @@ from kvserver import limits
 from kvserver.config.flag_parsing import Address, address_of
 from kvserver.errors import StartupError
 from kvserver.security.credentials import Credentials
-from kvserver.system.background_tasks import begin_duty
-from kvserver.web.handshakes import Handshakes, attend, dismiss
-from kvserver.web.protocols import PEEK_BYTES, PLAIN_PORT, Protocol, explanation, recognise
+from kvserver.system.background_tasks import start_background_task
+from kvserver.web.handshakes import TlsAcceptor, linger_close, spawn_for_socket
+from kvserver.web.protocols import PEEK_BYTES, PLAIN_PORT, Protocol, detect_protocol, wrong_protocol_response
 from kvserver.wire.server import peer_address
 
 log = logging.getLogger(__name__)
@@ -51,20 +51,20 @@ class ListenError(StartupError):
     """A listen URL cannot be bound; the message names the URL and the fix."""
 
 
-class _Waiting:
+class _PendingConnection:
     """An accepted connection whose protocol is not known yet."""
 
-    __slots__ = ("deadline", "handshakes", "is_plain", "pause_seconds", "peer", "sock", "timer")
+    __slots__ = ("backoff_seconds", "deadline", "handshakes", "is_plain", "peer", "sock", "timer")
 
     def __init__(
-        self, sock: socket.socket, peer: str, deadline: float, handshakes: Handshakes | None, is_plain: bool
+        self, sock: socket.socket, peer: str, deadline: float, handshakes: TlsAcceptor | None, is_plain: bool
     ) -> None:
         self.is_plain = is_plain
         self.handshakes = handshakes  # set if its port also serves TLS
         self.sock = sock
         self.peer = peer
         self.deadline = deadline
-        self.pause_seconds = _RETRY_SECONDS_MIN
+        self.backoff_seconds = _RETRY_SECONDS_MIN
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -101,7 +101,9 @@ class Listener:
         self._grpc = grpc
         self._http = http
         self._join = join
-        self._handshakes = Handshakes(credentials, self._hand_over, self._note) if credentials is not None else None
+        self._handshakes = (
+            TlsAcceptor(credentials, self._hand_over, self._log_rejection) if credentials is not None else None
+        )
         self._credentials = credentials
         self._revoking: asyncio.Task[None] | None = None
         self._open_connections = open_connections
@@ -110,9 +112,9 @@ class Listener:
         self._sockets: list[socket.socket] = []
         self._secure: set[socket.socket] = set()
         self._plain: set[socket.socket] = set()
-        self._dismissed: set[asyncio.Task[None]] = set()
+        self._lingering: set[asyncio.Task[None]] = set()
         self._unix_paths: list[str] = []
-        self._waiting: set[_Waiting] = set()
+        self._waiting: set[_PendingConnection] = set()
         self._paused: dict[socket.socket, asyncio.TimerHandle] = {}
         self._sweeper: asyncio.TimerHandle | None = None
         self._is_started = False
@@ -154,13 +156,13 @@ class Listener:
     @property
     def pending_count(self) -> int:
         """Connections that were accepted, and neither handed over nor closed yet."""
-        return len(self._waiting) + len(self._dismissed) + len(self._handshakes or ())
+        return len(self._waiting) + len(self._lingering) + len(self._handshakes or ())
 
     def start(self) -> None:
         """Start accepting connections."""
         self._is_started = True
         if self._credentials is not None and self._credentials.settings.crl_file:
-            self._revoking = begin_duty(self._credentials.watch_revocations(), "closes revoked connections")
+            self._revoking = start_background_task(self._credentials.watch_revocations(), "closes revoked connections")
         for sock in self._sockets:
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
@@ -189,7 +191,7 @@ class Listener:
             self._handshakes.close()
         if self._revoking is not None:
             self._revoking.cancel()
-        for task in self._dismissed:
+        for task in self._lingering:
             task.cancel()
         for waiting in list(self._waiting):
             self._end(waiting)
@@ -291,8 +293,10 @@ class Listener:
             if handshakes is not None and not is_plain and self._join is None:
                 handshakes.begin(sock, peer)
                 continue
-            waiting = _Waiting(sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS, handshakes, is_plain)
-            if not self._look(waiting):
+            waiting = _PendingConnection(
+                sock, peer, time.monotonic() + limits.HTTP_FIRST_BYTES_SECONDS, handshakes, is_plain
+            )
+            if not self._sniff(waiting):
                 self._waiting.add(waiting)
                 self._loop.add_reader(sock.fileno(), self._readable, waiting)
                 if self._sweeper is None:
@@ -314,25 +318,27 @@ class Listener:
         self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep) if self._waiting else None
         now = time.monotonic()
         for waiting in [one for one in self._waiting if one.deadline <= now]:
-            self._note(waiting.peer, "timed out before its protocol could be detected", _peek(waiting.sock) or b"")
+            self._log_rejection(
+                waiting.peer, "timed out before its protocol could be detected", _peek(waiting.sock) or b""
+            )
             self._end(waiting)
 
     # -- protocol detection -------------------------------------------------------------------------------------------
 
-    def _readable(self, waiting: _Waiting) -> None:
+    def _readable(self, waiting: _PendingConnection) -> None:
         self._loop.remove_reader(waiting.sock.fileno())
-        if self._look(waiting):
+        if self._sniff(waiting):
             self._waiting.discard(waiting)
         else:
             # A peeked socket stays readable, so poll with backoff instead of spinning.
-            waiting.timer = self._loop.call_later(waiting.pause_seconds, self._retry, waiting)
-            waiting.pause_seconds = min(2 * waiting.pause_seconds, _RETRY_SECONDS_MAX)
+            waiting.timer = self._loop.call_later(waiting.backoff_seconds, self._retry, waiting)
+            waiting.backoff_seconds = min(2 * waiting.backoff_seconds, _RETRY_SECONDS_MAX)
 
-    def _retry(self, waiting: _Waiting) -> None:
+    def _retry(self, waiting: _PendingConnection) -> None:
         waiting.timer = None
         self._readable(waiting)
 
-    def _look(self, waiting: _Waiting) -> bool:
+    def _sniff(self, waiting: _PendingConnection) -> bool:
         """Hand over or close the connection if its protocol can be detected; return whether that happened."""
         sock = waiting.sock
         try:
@@ -347,11 +353,11 @@ class Listener:
             log.debug("connection of %s closed before its first byte", waiting.peer)
             sock.close()
             return True
-        protocol = recognise(first)
+        protocol = detect_protocol(first)
         if protocol is None:
-            if waiting.pause_seconds == _RETRY_SECONDS_MIN or not _is_ended(sock, len(first)):
+            if waiting.backoff_seconds == _RETRY_SECONDS_MIN or not _is_ended(sock, len(first)):
                 return False
-            self._note(waiting.peer, "disconnected before its protocol could be detected", first)
+            self._log_rejection(waiting.peer, "disconnected before its protocol could be detected", first)
             _close(sock)
             return True
         if protocol == Protocol.JOIN and self._join is not None:
@@ -361,8 +367,8 @@ class Listener:
         elif waiting.handshakes is not None and (protocol == Protocol.TLS or not waiting.is_plain):
             waiting.handshakes.begin(sock, waiting.peer)
         elif protocol == Protocol.TLS:
-            self._note(waiting.peer, f"started a TLS handshake, but {PLAIN_PORT}", first)
-            attend(sock, dismiss(sock, explanation(PLAIN_PORT)), self._dismissed)
+            self._log_rejection(waiting.peer, f"started a TLS handshake, but {PLAIN_PORT}", first)
+            spawn_for_socket(sock, linger_close(sock, wrong_protocol_response(PLAIN_PORT)), self._lingering)
         else:
             self._hand_over(protocol, sock, waiting.peer, first)
         return True
@@ -377,10 +383,10 @@ class Listener:
                 Protocol.GRPC: f"speaks gRPC to --{self._flag}, which serves HTTP only",
                 Protocol.HTTP: f"speaks HTTP/1.1 to --{self._flag}, which serves gRPC only",
             }.get(protocol, "speaks neither gRPC (HTTP/2) nor HTTP/1.1")
-            self._note(peer, reason, first)
+            self._log_rejection(peer, reason, first)
             _close(sock)
 
-    def _end(self, waiting: _Waiting) -> None:
+    def _end(self, waiting: _PendingConnection) -> None:
         self._waiting.discard(waiting)
         if waiting.timer is not None:
             waiting.timer.cancel()
@@ -388,7 +394,7 @@ class Listener:
             self._loop.remove_reader(waiting.sock.fileno())
         _close(waiting.sock)
 
-    def _note(self, peer: str, reason: str, first: bytes) -> None:
+    def _log_rejection(self, peer: str, reason: str, first: bytes) -> None:
         """Log a rejected connection, rate-limited to protect the disk."""
         self.refused_total += 1
         second = int(time.monotonic())

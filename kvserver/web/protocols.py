@@ -26,10 +26,10 @@ class Protocol:
     GARBAGE = "garbage"
 
 
-def recognise(first: bytes) -> str | None:
+def detect_protocol(first: bytes) -> str | None:
     r"""Detect the protocol from a connection's first bytes; return None if more are needed.
 
-    >>> recognise(b"PRI * HTTP/2.0\\r\\n\\r\\nSM"), recognise(b"POST /v3"), recognise(b"P")
+    >>> detect_protocol(b"PRI * HTTP/2.0\\r\\n\\r\\nSM"), detect_protocol(b"POST /v3"), detect_protocol(b"P")
     ('grpc', 'http', None)
     """
     if first[:1] == b"\x16":
@@ -45,7 +45,7 @@ def recognise(first: bytes) -> str | None:
     return Protocol.GARBAGE
 
 
-def explanation(text: str) -> bytes:
+def wrong_protocol_response(text: str) -> bytes:
     """Return an HTTP 400 response, which clients of the wrong protocol can diagnose.
 
     TLS clients report an HTTP response or a wrong version. gRPC clients report an HTTP/1.1 server and back off before

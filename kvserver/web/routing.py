@@ -42,7 +42,7 @@ To fix this, choose one of the following options:
 This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-2018-5702).
 """
 
-_FOREIGN_PAGE = "kvserver: cross-origin requests from {} are not allowed; to allow them, add the origin to --cors"
+_ORIGIN_NOT_ALLOWED = "kvserver: cross-origin requests from {} are not allowed; to allow them, add the origin to --cors"
 
 _CERTIFICATE_WITH_NAME = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected"
@@ -77,7 +77,7 @@ class RpcTarget:
         self._rpc = rpc
         self._head = head
         self._message_bytes_max = message_bytes_max
-        self.is_stream = rpc.takes_stream or rpc.answers_stream or isinstance(rpc.handler, StreamMethod)
+        self.is_stream = rpc.client_streaming or rpc.server_streaming or isinstance(rpc.handler, StreamMethod)
 
     def open_stream(self, exchange: StreamingExchange) -> StreamCall:
         """Start the streaming call."""
@@ -89,18 +89,18 @@ class RpcTarget:
         call.start(self._head, body, self._message_bytes_max)
 
 
-def refusal(status: int, text: str, headers: bytes = b"") -> Target:
+def error_target(status: int, text: str, headers: bytes = b"") -> Target:
     """Return a target that responds with a plain-text error."""
     return PageTarget(lambda exchange: exchange.send_text(status, text, headers))
 
 
-def _gateway_refusal(code: int, message: str) -> Target:
+def _rpc_error_target(code: int, message: str) -> Target:
     """Return a target that responds with an RPC error."""
     body = error_body(code, message)
     return PageTarget(lambda exchange: exchange.send_json(HTTP_STATUS[code], body))
 
 
-_NAMED = refusal(400, _CERTIFICATE_WITH_NAME)
+_NAMED = error_target(400, _CERTIFICATE_WITH_NAME)
 
 
 def _get_only(page: Page) -> Page:
@@ -160,17 +160,17 @@ class Site:
 
     def _target(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
         """Route a request, and store the Connection and CORS response headers on ``headers``."""
-        self._note_connection(start_line, headers)
+        self._set_connection_header(start_line, headers)
         host = headers.get("Host")
         if host is None and start_line.version == "HTTP/1.1":
             headers.connection = CLOSE
-            return refusal(400, "400 Bad Request: missing required Host header")
+            return error_target(400, "400 Bad Request: missing required Host header")
         if not self._any_host and not self._metrics_only:
             name = _host_name(host or "")
             if name not in self._hosts:
-                return refusal(421, _UNKNOWN_HOST.format(name))
+                return error_target(421, _UNKNOWN_HOST.format(name))
         if not self._metrics_only:
-            self._note_origin(headers)
+            self._set_cors_headers(headers)
             if start_line.method == "OPTIONS":
                 return PageTarget(lambda exchange: exchange.send_body(200, b"", b""))
         path = start_line.path.partition("?")[0]
@@ -178,14 +178,14 @@ class Site:
             try:
                 path = urlsplit(path).path
             except ValueError as error:
-                return refusal(400, f"400 Bad Request: {error}")
+                return error_target(400, f"400 Bad Request: {error}")
         page = self._pages.get(path) or self._page_trees.get("/" + path.removeprefix("/").partition("/")[0])
         if page is not None:
             return PageTarget(page)
         for prefix in PREFIXES:
             if path.startswith(prefix) and not self._metrics_only:
                 return self._rpc_target(path.removeprefix(prefix), start_line, headers)
-        return refusal(404, "404 page not found")
+        return error_target(404, "404 page not found")
 
     def target_with_certificate(self, start_line: RequestStartLine, target: Target) -> Target:
         """Return the target to use instead of ``target`` when the client certificate names a user.
@@ -197,7 +197,7 @@ class Site:
             return _NAMED
         return target
 
-    def refuse_body(self, exchange: Exchange, size: int) -> None:
+    def reject_body(self, exchange: Exchange, size: int) -> None:
         """Reject an oversized body with the gateway's error for an oversized message."""
         text = f"grpc: received message larger than max ({size} vs. {self._message_bytes_max})"
         exchange.send_json(429, error_body(Code.RESOURCE_EXHAUSTED, text))
@@ -206,23 +206,23 @@ class Site:
         origin = headers.get("Origin")
         if origin is not None and not self._is_allowed(origin, headers.get("Host") or ""):
             # Browsers hide the response from such an origin, but the call would still be executed.
-            return _gateway_refusal(Code.PERMISSION_DENIED, _FOREIGN_PAGE.format(origin))
+            return _rpc_error_target(Code.PERMISSION_DENIED, _ORIGIN_NOT_ALLOWED.format(origin))
         rpc = self._routes.get(path)
         if rpc is None:
-            return _gateway_refusal(Code.NOT_FOUND, "Not Found")
+            return _rpc_error_target(Code.NOT_FOUND, "Not Found")
         if start_line.method != "POST":
-            return _gateway_refusal(Code.UNIMPLEMENTED, "Method Not Allowed")
+            return _rpc_error_target(Code.UNIMPLEMENTED, "Method Not Allowed")
         try:
             head = read_call_head(rpc, headers)
         except BadTimeoutError as error:
-            return _gateway_refusal(Code.INVALID_ARGUMENT, str(error))
+            return _rpc_error_target(Code.INVALID_ARGUMENT, str(error))
         return RpcTarget(rpc, head, self._message_bytes_max)
 
     def _is_allowed(self, origin: str, host: str) -> bool:
         """Return whether an origin may make calls: it is in the CORS list, or is this server itself."""
         return self._any_origin or origin in self._origins or origin.lower().partition(":")[2] == f"//{host.lower()}"
 
-    def _note_origin(self, headers: ParsedHeaders) -> None:
+    def _set_cors_headers(self, headers: ParsedHeaders) -> None:
         origin = "*" if self._any_origin else headers.get("Origin")
         if origin is not None and (self._any_origin or origin in self._origins):
             headers.cors = (
@@ -232,7 +232,7 @@ class Site:
             )
 
     @staticmethod
-    def _note_connection(start_line: RequestStartLine, headers: ParsedHeaders) -> None:
+    def _set_connection_header(start_line: RequestStartLine, headers: ParsedHeaders) -> None:
         wish = (headers.get("Connection") or "").lower()
         if start_line.version == "HTTP/1.0":
             headers.connection = b"Connection: keep-alive\r\n" if wish == "keep-alive" else CLOSE

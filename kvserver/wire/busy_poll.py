@@ -15,49 +15,49 @@ from collections.abc import Callable
 from kvserver.limits import AWAKE_CREDIT_MAX, AWAKE_GAP_SECONDS, AWAKE_SECONDS
 
 
-class Awake:
+class BusyPoller:
     """Decides after each response whether to busy-poll. Hot path: two calls per request (benchmark ``range 1x1``)."""
 
-    __slots__ = ("_answered_at", "_clock", "_credit", "_looking", "_loop", "_until", "last")
+    __slots__ = ("_clock", "_credit", "_loop", "_polling", "_responded_at", "_until", "last")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self.last: object = None
         """The connection that got the last response; None while several are busy."""
-        self._answered_at = 0.0
+        self._responded_at = 0.0
         self._credit = 0
         """Polling is on while positive: each fast request adds one, and each unsuccessful poll costs more."""
         self._until = 0.0
-        self._looking = False
+        self._polling = False
 
     def arrived(self) -> None:
         """Record that data arrived on the connection that got the last response."""
-        if self._credit < AWAKE_CREDIT_MAX and self._clock() - self._answered_at < AWAKE_GAP_SECONDS:
+        if self._credit < AWAKE_CREDIT_MAX and self._clock() - self._responded_at < AWAKE_GAP_SECONDS:
             self._credit += 1
         self._until = 0.0
 
-    def answered(self, connection: object) -> None:
+    def responded(self, connection: object) -> None:
         """Record a write to a connection."""
-        now = self._answered_at = self._clock()
+        now = self._responded_at = self._clock()
         if connection is not self.last:
             self.last = connection
             self._credit = 0
         elif self._credit > 0:
             self._until = now + AWAKE_SECONDS
-            if not self._looking:
-                self._looking = True
+            if not self._polling:
+                self._polling = True
                 if self._loop is None:
                     self._loop = asyncio.get_running_loop()
-                self._loop.call_soon(self._look)
+                self._loop.call_soon(self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Force another loop iteration, which polls the sockets, until the request arrives or time runs out."""
         if self._until:
             if self._clock() < self._until:
                 assert self._loop is not None
-                self._loop.call_soon(self._look)
+                self._loop.call_soon(self._poll)
                 return
             self._until = 0.0
             self._credit -= AWAKE_CREDIT_MAX // 2
-        self._looking = False
+        self._polling = False

@@ -58,21 +58,21 @@ class UnaryFuture(asyncio.Future[bytes]):
         """Cancel the call."""
         if not super().cancel(msg):
             return False
-        self._give_up()
+        self._abandon()
         return True
 
     def answer(self, result: bytes) -> None:
         """Complete the call with a response from another connection."""
         if not self.done():
-            self._give_up()
+            self._abandon()
             self.set_result(result)
 
-    def _give_up(self) -> None:
+    def _abandon(self) -> None:
         if self.runs_to_end:
-            heir = UnaryFuture(loop=self.get_loop())
-            heir.connection, heir.request, heir.runs_to_end = self.connection, None, True
-            heir.add_done_callback(_mark_retrieved)
-            if self.connection.hand_over(self, heir):
+            successor = UnaryFuture(loop=self.get_loop())
+            successor.connection, successor.request, successor.runs_to_end = self.connection, None, True
+            successor.add_done_callback(_mark_retrieved)
+            if self.connection.hand_over(self, successor):
                 return
         self.connection.cancel_unary(self)
 
@@ -298,7 +298,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         except (OSError, TimeoutError) as error:
             if connection is not None and connection._transport is not None:
                 connection._transport.abort()
-            reason = _why_unconnected(error, secure=ssl is not None)
+            reason = _describe_connect_error(error, secure=ssl is not None)
             _drop_tracebacks(error)
             raise GrpcError(Code.UNAVAILABLE, f"connecting to {host}:{port}: {reason}", sent=False) from error
         except BaseException:
@@ -386,7 +386,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         Returns:
             Whether a ping is in flight. Pings are rate-limited, because servers disconnect clients that ping too often.
         """
-        return not self.closing and self.ask_for_life(self._clock())
+        return not self.closing and self.send_keepalive(self._clock())
 
     def on_close(self, callback: Callable[[GrpcConnection], None]) -> None:
         """Call ``callback`` once when the transport closes, or soon if it is already closed."""
@@ -532,7 +532,7 @@ def _drop_tracebacks(error: BaseException | None) -> None:
         error = error.__cause__
 
 
-def _why_unconnected(error: OSError, *, secure: bool) -> str:
+def _describe_connect_error(error: OSError, *, secure: bool) -> str:
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, ConnectionRefusedError):

@@ -26,7 +26,7 @@ from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError, UsageError
 from kvserver.wire.frames import END_STREAM, PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
 from kvserver.wire.headers import Field, HeaderDecoder
-from kvserver.wire.http2_connection import Machine, OutStream
+from kvserver.wire.http2_connection import Http2Connection, OutStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import (
     MessageAssembler,
@@ -54,7 +54,7 @@ class Completion(Protocol):
         """Fail the call."""
 
 
-class Answer:
+class ResponseHead:
     """A parsed response header block, shared by all responses with the same block."""
 
     __slots__ = ("encoding", "fields", "http_status", "message", "plain", "status", "too_large")
@@ -213,7 +213,7 @@ _KEEPALIVE_PING = b"alive?\x00\x00"
 _NEVER = 1 << 62
 
 
-class ClientConnection(Machine):
+class ClientConnection(Http2Connection):
     """A client's connection to one server.
 
     Args:
@@ -233,7 +233,7 @@ class ClientConnection(Machine):
         "_encoder",
         "_fast_bytes",
         "_goaway_reason",
-        "_heard",
+        "_got_response",
         "_keepalive_sent_at",
         "_last_active",
         "_last_ping_at",
@@ -269,7 +269,7 @@ class ClientConnection(Machine):
         self._request_blocks: dict[object, bytes] = {}
         self._timeouts: dict[float, bytes] = {}
         self._completion_type = completion_type
-        self._blocks: dict[bytes, Answer] = {}
+        self._blocks: dict[bytes, ResponseHead] = {}
         self._decoder = HeaderDecoder(limits.header_block_bytes_max, self._blocks)
         self._next_stream_id = 1
         self._peer_streams_max = 100
@@ -279,7 +279,7 @@ class ClientConnection(Machine):
         self._keepalive_sent_at: float | None = None
         self._last_active = clock()
         self._seen_bytes = 0
-        self._heard = False  # whether the server responded to any call since the last ping
+        self._got_response = False  # whether the server responded to any call since the last ping
         self._last_ping_at = -1e18
         self._ping_strikes = 0
         self.draining = False
@@ -402,16 +402,20 @@ class ClientConnection(Machine):
         if entry is not None:
             self._drop(stream_id, entry, ErrorCode.CANCEL)
 
-    def hand_over(self, completion: Completion, heir: Completion) -> bool:
+    def hand_over(self, completion: Completion, successor: Completion) -> bool:
         """Redirect a unary call's outcome to another completion; return False if the call is not in flight."""
         entry = self._streams.get(completion.stream_id)
         if entry is None:
             return False
-        heir.stream_id, heir.deadline, heir.message = completion.stream_id, completion.deadline, completion.message
+        successor.stream_id, successor.deadline, successor.message = (
+            completion.stream_id,
+            completion.deadline,
+            completion.message,
+        )
         if isinstance(entry, _UnaryStream):
-            entry._completion = heir
+            entry._completion = successor
         else:
-            self._streams[heir.stream_id] = heir
+            self._streams[successor.stream_id] = successor
         return True
 
     def cancel_stream(self, stream: CallStream, error: GrpcError) -> None:
@@ -550,7 +554,7 @@ class ClientConnection(Machine):
         try:
             self._receive(data)
         except PeerFaultError as fault:
-            self._fail(fault if self.greeted else _explained(fault, data))
+            self._fail(fault if self.greeted else _with_http1_hint(fault, data))
 
     def _receive(self, data: bytes) -> None:
         if self._buffer:
@@ -575,14 +579,14 @@ class ClientConnection(Machine):
             if left >= fast:
                 kind = word & 0xFF
                 if kind == 1:
-                    answer = blocks.get(data[position + 9 : end])
+                    response = blocks.get(data[position + 9 : end])
                     call: Any = streams.get(stream_id)
-                    if answer is not None and call.__class__ is plain_type:
+                    if response is not None and call.__class__ is plain_type:
                         if flags == 4:
-                            if answer.plain:
+                            if response.plain:
                                 position = end
                                 continue
-                        elif flags == 5 and answer.status == 0 and call.message is not None:
+                        elif flags == 5 and response.status == 0 and call.message is not None:
                             del streams[stream_id]
                             position = end
                             call.set_result(call.message)
@@ -608,13 +612,13 @@ class ClientConnection(Machine):
             fast = self._fast_bytes
         self._buffer = data[position:] if position < size else b""
         if consumed:
-            self._heard = True
+            self._got_response = True
             self._take_data(consumed)
 
-    def _gate(self) -> None:
+    def _update_fast_path(self) -> None:
         self._fast_bytes = 9 if self.greeted and not self.closing and self._block_parts is None else _NEVER
 
-    def _slow(self, stream_id: int) -> CallStream | None:
+    def _as_stream(self, stream_id: int) -> CallStream | None:
         """Return a call as a CallStream, moving it off the fast path if necessary."""
         entry = self._streams.get(stream_id)
         if entry is None:
@@ -630,51 +634,51 @@ class ClientConnection(Machine):
             stream._recv_window -= len(stream._completion.message) + 5
         return stream
 
-    def _answer(self, block: bytes) -> Answer:
-        answer = self._blocks.get(block)
-        if answer is None:
+    def _response_head(self, block: bytes) -> ResponseHead:
+        response = self._blocks.get(block)
+        if response is None:
             fields, unchanged = self._decoder.decode(block)
-            answer = Answer(tuple(fields))
-            answer.too_large = self._decoder.check_size(fields) > self.limits.header_list_bytes_max
-            if unchanged and not answer.too_large and len(block) <= WIRE_HEADER_BLOCK_CACHED_BYTES_MAX:
+            response = ResponseHead(tuple(fields))
+            response.too_large = self._decoder.check_size(fields) > self.limits.header_list_bytes_max
+            if unchanged and not response.too_large and len(block) <= WIRE_HEADER_BLOCK_CACHED_BYTES_MAX:
                 if len(self._blocks) >= WIRE_HEADER_BLOCKS_CACHED:
                     self._blocks.clear()
-                self._blocks[block] = answer
-        return answer
+                self._blocks[block] = response
+        return response
 
     def _on_headers(self, stream_id: int, block: bytes, end_stream: bool) -> None:
-        self._heard = True
-        answer = self._answer(block)
-        stream = self._slow(stream_id)
+        self._got_response = True
+        response = self._response_head(block)
+        stream = self._as_stream(stream_id)
         if stream is None:
             self._idle_frame()
             return
-        if answer.too_large:
+        if response.too_large:
             raise StreamFaultError(stream_id, ErrorCode.FRAME_SIZE_ERROR, "header list too large")
-        if answer.http_status is not None:
+        if response.http_status is not None:
             if stream._headers_seen:
                 raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "duplicate :status")
-            if 100 <= answer.http_status < 200 and not end_stream:
+            if 100 <= response.http_status < 200 and not end_stream:
                 self._idle_frame()
                 return
             stream._headers_seen = True
-            if not answer.plain and not (end_stream and answer.status):
-                self._end_call(stream, _odd_answer(answer), reset=not end_stream)
+            if not response.plain and not (end_stream and response.status):
+                self._end_call(stream, _unexpected_response(response), reset=not end_stream)
                 return
         elif not stream._headers_seen and not end_stream:
             raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "response without :status")
         elif not end_stream:
             raise StreamFaultError(stream_id, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         if end_stream:
-            self._finish(stream, answer)
+            self._finish(stream, response)
 
-    def _finish(self, stream: CallStream, answer: Answer) -> None:
-        if answer.status is None:
+    def _finish(self, stream: CallStream, response: ResponseHead) -> None:
+        if response.status is None:
             error: GrpcError | None = GrpcError(Code.INTERNAL, "the server ended the stream without a status")
-        elif answer.status == Code.UNKNOWN and answer.message == _TIMEOUT_TEXT:
+        elif response.status == Code.UNKNOWN and response.message == _TIMEOUT_TEXT:
             error = GrpcError(Code.DEADLINE_EXCEEDED, _TIMEOUT_TEXT)  # etcd's Lock and Election services lose the code
-        elif answer.status:
-            error = GrpcError(answer.status, answer.message)
+        elif response.status:
+            error = GrpcError(response.status, response.message)
         elif stream._assembler.held_bytes:
             error = GrpcError(Code.INTERNAL, "the server ended the stream inside a message")
         else:
@@ -682,8 +686,8 @@ class ClientConnection(Machine):
         self._end_call(stream, error, reset=False)
 
     def _on_data(self, stream_id: int, payload: bytes, size: int, end_stream: bool) -> None:
-        self._heard = True
-        stream = self._slow(stream_id)
+        self._got_response = True
+        stream = self._as_stream(stream_id)
         if stream is None:
             return
         stream._recv_window -= size
@@ -710,7 +714,7 @@ class ClientConnection(Machine):
             stream.grant()
 
     def _on_reset(self, stream_id: int, code: int) -> None:
-        stream = self._slow(stream_id)
+        stream = self._as_stream(stream_id)
         if stream is None:
             self._idle_frame()
             return
@@ -732,10 +736,10 @@ class ClientConnection(Machine):
         entry = self._streams.get(stream_id)
         if entry is not None and not isinstance(entry, CallStream):
             return None  # the request is fully sent, so its window no longer matters
-        return self._slow(stream_id)
+        return self._as_stream(stream_id)
 
     def _stream_fault(self, fault: StreamFaultError) -> None:
-        stream = self._slow(fault.stream_id)
+        stream = self._as_stream(fault.stream_id)
         if stream is not None:
             self._end_call(stream, GrpcError(Code.INTERNAL, str(fault)), reset=True)
 
@@ -759,7 +763,7 @@ class ClientConnection(Machine):
         text = debug.decode("utf-8", "replace")
         self._goaway_reason = f"the server is closing the connection: {name} {text}".rstrip()
         for stream_id in [stream_id for stream_id in self._streams if stream_id > last_stream_id]:
-            stream = self._slow(stream_id)
+            stream = self._as_stream(stream_id)
             if stream is not None:
                 stream._half_closed = True
                 self._forget_queue(stream)
@@ -780,7 +784,7 @@ class ClientConnection(Machine):
     def _end_streams(self, reason: str) -> None:
         super()._end_streams(reason)
         self._fast_max = -1
-        self._gate()
+        self._update_fast_path()
         entries = list(self._streams.values())
         self._streams.clear()
         for entry in entries:
@@ -805,10 +809,10 @@ class ClientConnection(Machine):
             if now - self._keepalive_sent_at > timeout_seconds:
                 return "keep-alive ping not answered"
         elif interval_seconds is not None and self._streams and now - self._last_active >= interval_seconds:
-            self.ask_for_life(now)
+            self.send_keepalive(now)
         return None
 
-    def ask_for_life(self, now: float) -> bool:
+    def send_keepalive(self, now: float) -> bool:
         """Ping the server, unless a ping is in flight or rate-limited; :meth:`on_tick` enforces the timeout.
 
         Returns:
@@ -828,32 +832,32 @@ class ClientConnection(Machine):
         """
         since = now - self._last_ping_at
         soon = since < (self.limits.ping_min_seconds if self._streams else self.limits.ping_idle_min_seconds)
-        if self._heard:
+        if self._got_response:
             self._ping_strikes = 0
         elif soon:
             if self._ping_strikes:
                 return False
             self._ping_strikes = 1
-        self._heard = False
+        self._got_response = False
         self._last_ping_at = now
         return True
 
 
-def _odd_answer(answer: Answer) -> GrpcError:
-    if answer.http_status != 200:
-        code = _HTTP_CODES.get(answer.http_status or 0, Code.UNKNOWN)
-        if answer.status:
-            return GrpcError(answer.status, answer.message)
-        return GrpcError(code, f"unexpected HTTP status code received from server: {answer.http_status}")
-    if answer.encoding != b"identity":
-        encoding = answer.encoding.decode("latin-1")
+def _unexpected_response(response: ResponseHead) -> GrpcError:
+    if response.http_status != 200:
+        code = _HTTP_CODES.get(response.http_status or 0, Code.UNKNOWN)
+        if response.status:
+            return GrpcError(response.status, response.message)
+        return GrpcError(code, f"unexpected HTTP status code received from server: {response.http_status}")
+    if response.encoding != b"identity":
+        encoding = response.encoding.decode("latin-1")
         return GrpcError(Code.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"')
-    if answer.status:
-        return GrpcError(answer.status, answer.message)
+    if response.status:
+        return GrpcError(response.status, response.message)
     return GrpcError(Code.UNKNOWN, "the response is not gRPC")
 
 
-def _explained(fault: PeerFaultError, first: bytes) -> PeerFaultError:
+def _with_http1_hint(fault: PeerFaultError, first: bytes) -> PeerFaultError:
     """If the server responded in HTTP/1.1, return an error that quotes it: usually it needs TLS or has no gRPC."""
     if not first.startswith(b"HTTP/1."):
         return fault

@@ -69,7 +69,7 @@ _huffman_known: dict[bytes, bytes] = {}
 _HUFFMAN_KNOWN_MAX = 4096
 
 
-class _WalkEnds(Exception):  # noqa: N818 - not an error
+class _FallBack(Exception):  # noqa: N818 - not an error
     """The walk reached a field that hpack must decode."""
 
 
@@ -176,18 +176,18 @@ class HeaderDecoder(Generic[_Value]):
                     elif 0xBE <= byte < 0xFF:
                         append(entries[byte - 0xBE])
                     elif byte == 0x80:
-                        raise _WalkEnds
+                        raise _FallBack
                     else:
                         position += 1
                         second = block[position]
                         if second >= 0x80:
                             position -= 1
-                            raise _WalkEnds
+                            raise _FallBack
                         append(entries[second + 65])  # 127 + second - 62
                     position += 1
                     continue
                 if 0x20 <= byte < 0x40:  # a size update after a field
-                    raise _WalkEnds
+                    raise _FallBack
                 start = position
                 index = byte & 0x3F if byte >= 0x40 else byte & 0x0F
                 position += 1
@@ -196,7 +196,7 @@ class HeaderDecoder(Generic[_Value]):
                     position += 1
                     if length & 0x7F == 0x7F:
                         position = start
-                        raise _WalkEnds
+                        raise _FallBack
                     end = position + (length & 0x7F)
                     name = block[position:end]
                     if length & 0x80:
@@ -207,7 +207,7 @@ class HeaderDecoder(Generic[_Value]):
                         second = block[position]
                         if second >= 0x80:
                             position = start
-                            raise _WalkEnds
+                            raise _FallBack
                         index += second
                         position += 1
                     name = _STATIC[index - 1][0] if index < 62 else entries[index - 62][0]
@@ -215,7 +215,7 @@ class HeaderDecoder(Generic[_Value]):
                 position += 1
                 if length & 0x7F == 0x7F:
                     position = start
-                    raise _WalkEnds
+                    raise _FallBack
                 end = position + (length & 0x7F)
                 if end > size:
                     raise PeerFaultError(ErrorCode.COMPRESSION_ERROR, "header block: truncated")
@@ -236,7 +236,7 @@ class HeaderDecoder(Generic[_Value]):
                     timeout = value
                 else:
                     append((name, value))
-        except _WalkEnds:
+        except _FallBack:
             rest = block[position:]
             if rest[0] & 0xE0 == 0x20:
                 raise PeerFaultError(ErrorCode.COMPRESSION_ERROR, "header block: late table size update") from None

@@ -81,7 +81,7 @@ class OutStream:
         """Called after some queued data was sent."""
 
 
-class Machine:
+class Http2Connection:
     """The base class of client and server connections: frames, windows, queues and limits.
 
     Args:
@@ -472,9 +472,9 @@ class Machine:
             self._block_stream = stream_id
             self._block_flags = flags
             self._continuations = 0
-            self._gate()
+            self._update_fast_path()
 
-    def _gate(self) -> None:
+    def _update_fast_path(self) -> None:
         """Enable or disable the fast paths after a state change."""
 
     def _frame_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -487,7 +487,7 @@ class Machine:
             raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         if flags & END_HEADERS:
             self._block_parts = None
-            self._gate()
+            self._update_fast_path()
             self._on_headers(stream_id, b"".join(parts), bool(self._block_flags & END_STREAM))
         elif sum(map(len, parts)) > self.limits.header_block_bytes_max:
             raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
@@ -576,7 +576,7 @@ class Machine:
         self.greeted = True
         self._on_settings(values)
         self._out.append(frames.SETTINGS_ACK)
-        self._gate()
+        self._update_fast_path()
 
     def _on_settings(self, values: Mapping[int, int]) -> None:
         """Apply the settings that are specific to the client or server."""

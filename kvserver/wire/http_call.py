@@ -17,7 +17,7 @@ from kvserver.wire.frames import DATA, END_HEADERS, END_STREAM, HEADERS, ErrorCo
 from kvserver.wire.handlers import HttpHandler
 from kvserver.wire.http2_connection import OutStream
 from kvserver.wire.request_headers import HttpHead
-from kvserver.wire.responses import AnsweringConnection
+from kvserver.wire.responses import RespondingConnection
 
 _head = frames.HEAD.pack
 
@@ -36,7 +36,7 @@ class HttpCall(OutStream):
         "closed",
     )
 
-    def __init__(self, conn: AnsweringConnection, stream_id: int, head: HttpHead) -> None:
+    def __init__(self, conn: RespondingConnection, stream_id: int, head: HttpHead) -> None:
         super().__init__(stream_id, conn._peer_window)
         self._conn = conn
         self._handler: HttpHandler | None = None
@@ -84,7 +84,7 @@ class HttpCall(OutStream):
             self._handler_failed(error)
         if end_stream or self.closed:
             if self._held_bytes:
-                self._hold_nothing()
+                self._release_held_bytes()
             return
         if payload:
             self._quiet_since = None
@@ -129,9 +129,9 @@ class HttpCall(OutStream):
         self.closed = True
         self._handler = None
         if self._held_bytes:
-            self._hold_nothing()
+            self._release_held_bytes()
 
-    def _hold_nothing(self) -> None:
+    def _release_held_bytes(self) -> None:
         self._conn._partial_bytes -= self._held_bytes
         self._held_bytes = 0
 
@@ -203,5 +203,5 @@ class HttpCall(OutStream):
         tail = frames.frame(DATA, END_STREAM, self.stream_id)
         if not self._half_closed:
             tail += frames.rst_stream(self.stream_id, ErrorCode.NO_ERROR)
-            self._conn._remember_unheard(self.stream_id)
+            self._conn._mark_closed_locally(self.stream_id)
         self._conn._send_tail(self, tail)

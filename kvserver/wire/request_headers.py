@@ -78,7 +78,7 @@ class RoutedHead:
         gzip: whether messages flagged as compressed use gzip.
     """
 
-    __slots__ = ("gzip", "handler", "metadata", "path", "refusal", "route", "timeout_seconds")
+    __slots__ = ("gzip", "handler", "metadata", "path", "rejection", "route", "timeout_seconds")
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class RoutedHead:
         metadata: Mapping[bytes, bytes],
         timeout_seconds: float | None,
         route: Route,
-        refusal: tuple[int, str, bytes] | None = None,
+        rejection: tuple[int, str, bytes] | None = None,
         *,
         gzip: bool = False,
     ) -> None:
@@ -94,19 +94,19 @@ class RoutedHead:
         self.metadata = metadata
         self.timeout_seconds = timeout_seconds
         self.route = route
-        self.refusal = refusal
+        self.rejection = rejection
         self.gzip = gzip
-        self.handler: UnaryHandler | None = None if refusal else route.handler
+        self.handler: UnaryHandler | None = None if rejection else route.handler
 
     def with_timeout(self, timeout: bytes) -> RoutedHead:
         """Return a copy with this timeout; a malformed timeout makes the copy a rejection."""
         try:
             return RoutedHead(
-                self.path, self.metadata, parse_timeout(timeout), self.route, self.refusal, gzip=self.gzip
+                self.path, self.metadata, parse_timeout(timeout), self.route, self.rejection, gzip=self.gzip
             )
         except ValueError as error:
-            refusal = self.refusal or (Code.INTERNAL, str(error), b"")
-            return RoutedHead(self.path, self.metadata, None, self.route, refusal)
+            rejection = self.rejection or (Code.INTERNAL, str(error), b"")
+            return RoutedHead(self.path, self.metadata, None, self.route, rejection)
 
 
 class HttpHead(RoutedHead):
@@ -186,10 +186,10 @@ class HeadReader:
 
     def _build(self, fields: tuple[Field, ...]) -> RoutedHead:
         """Build the head for a decoded header list; any error is stored as its rejection."""
-        refusal: tuple[int, str, bytes] | None = None
+        rejection: tuple[int, str, bytes] | None = None
         if self._decoder.check_size(fields) > self._list_bytes_max:
-            refusal = (-ErrorCode.FRAME_SIZE_ERROR, "header list too large", b"")
-            return RoutedHead(b"", Metadata({}), None, self._routes.unknown, refusal)
+            rejection = (-ErrorCode.FRAME_SIZE_ERROR, "header list too large", b"")
+            return RoutedHead(b"", Metadata({}), None, self._routes.unknown, rejection)
         pseudo: dict[bytes, bytes] = {}
         metadata: dict[bytes, bytes] = {}
         malformed = False
@@ -205,8 +205,8 @@ class HeadReader:
         length = metadata.get(b"content-length")
         malformed = malformed or (length is not None and not (length.isdigit() and len(length) < 20))
         if malformed or not pseudo.keys() <= {b":path", b":method", b":scheme", b":authority"}:
-            refusal = (-ErrorCode.PROTOCOL_ERROR, "malformed request headers", b"")
-            return RoutedHead(path, Metadata({}), None, self._routes.unknown, refusal)
+            rejection = (-ErrorCode.PROTOCOL_ERROR, "malformed request headers", b"")
+            return RoutedHead(path, Metadata({}), None, self._routes.unknown, rejection)
         timeout = metadata.pop(b"grpc-timeout", None)
         encoding = metadata.pop(b"grpc-encoding", b"identity")
         metadata.pop(b"grpc-accept-encoding", None)
@@ -222,19 +222,19 @@ class HeadReader:
         try:
             seconds = None if timeout is None else parse_timeout(timeout)
         except ValueError as error:
-            refusal = (Code.INTERNAL, str(error), b"")
+            rejection = (Code.INTERNAL, str(error), b"")
         if method != b"POST":
             text = f'Received a HEADERS frame with :method "{method.decode("latin-1")}" which should be POST'
-            refusal = (Code.INTERNAL, text, b"405")
+            rejection = (Code.INTERNAL, text, b"405")
         elif not is_grpc:
             text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
-            refusal = (Code.UNKNOWN, text, b"415")
+            rejection = (Code.UNKNOWN, text, b"415")
         elif route is None:
-            code, text = self._routes.refusal(path)
-            refusal = (code, text, b"")
+            code, text = self._routes.rejection(path)
+            rejection = (code, text, b"")
         elif encoding not in (b"identity", b"", b"gzip"):
             text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
-            refusal = (Code.UNIMPLEMENTED, text, b"encoding")
+            rejection = (Code.UNIMPLEMENTED, text, b"encoding")
         return RoutedHead(
-            path, _readable(metadata), seconds, route or self._routes.unknown, refusal, gzip=encoding == b"gzip"
+            path, _readable(metadata), seconds, route or self._routes.unknown, rejection, gzip=encoding == b"gzip"
         )

@@ -26,15 +26,15 @@ TRAILERS_HEAD = len(TRAILERS_OK) << 8 | 1
 
 Pack = Callable[..., bytes]
 
-pack_answer_start: Pack = Struct(f">IBI{len(INITIAL)}sIBIBI").pack
+pack_response_start: Pack = Struct(f">IBI{len(INITIAL)}sIBIBI").pack
 """Packs the bytes before the message of a unary response."""
-pack_answer_end: Pack = Struct(f">IBI{len(TRAILERS_OK)}s").pack
+pack_response_end: Pack = Struct(f">IBI{len(TRAILERS_OK)}s").pack
 """Packs the bytes after the message of a unary response."""
 pack_message_start: Pack = Struct(">IBIBI").pack
 """Packs the bytes before a stream message: the DATA frame header and the gRPC prefix."""
 
 
-def make_answer_shape(size: int) -> Pack:
+def make_response_packer(size: int) -> Pack:
     """Return a packer for a whole unary response with a message of ``size`` bytes."""
     return Struct(f">IBI{len(INITIAL)}sIBIBI{size}sIBI{len(TRAILERS_OK)}s").pack
 
@@ -52,7 +52,7 @@ def trailer_block(code: int, message: str) -> bytes:
     return block
 
 
-def refusal_block(code: int, message: str, extra: bytes) -> bytes:
+def rejection_block(code: int, message: str, extra: bytes) -> bytes:
     """Return the trailers-only response for a request that is rejected before reaching a handler.
 
     Args:

@@ -17,7 +17,7 @@ from kvserver.wire import frames
 from kvserver.wire.errors import UsageError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.handlers import StreamHandler
-from kvserver.wire.http2_connection import Machine, OutStream
+from kvserver.wire.http2_connection import Http2Connection, OutStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import PREFIX, MessageAssembler, frame_message
 from kvserver.wire.request_headers import RoutedHead
@@ -28,46 +28,46 @@ from kvserver.wire.response_encoding import (
     TRAILERS_OK,
     Pack,
     initial_frame,
-    make_answer_shape,
-    pack_answer_end,
-    pack_answer_start,
+    make_response_packer,
     pack_message_start,
+    pack_response_end,
+    pack_response_start,
     trailer_block,
 )
 from kvserver.wire.routes import Route
 
-_answer_shapes: dict[int, Pack] = {}
+_response_packers: dict[int, Pack] = {}
 """Packers for a whole unary response, by message length. Filled lazily for short messages.
 
 Defined here because Python 3.11 calls methods of imported names more slowly, which costs 2% of a small call.
 """
-_ANSWER_SHAPE_BYTES_MAX = 1024
+_PACKER_BYTES_MAX = 1024
 
 _TABLE_BYTES_DEFAULT = 4096
 _TABLE_EMPTY = b"\x20"
 """The HPACK dynamic table size update to zero."""
 
 
-class _TableNews(Enum):
+class _TableSizeUpdate(Enum):
     """Whether the dynamic table size update for responses is still to be sent to the client."""
 
     DUE = 1
-    TOLD = 2
+    SENT = 2
 
 
 class UnaryCall(OutStream):
     """A unary call off the hot path."""
 
-    __slots__ = ("answered", "assembler", "head", "message", "recv_window", "route")
+    __slots__ = ("assembler", "head", "message", "recv_window", "responded", "route")
 
-    def __init__(self, conn: AnsweringConnection, stream_id: int, route: Route, head: RoutedHead | None) -> None:
+    def __init__(self, conn: RespondingConnection, stream_id: int, route: Route, head: RoutedHead | None) -> None:
         super().__init__(stream_id, conn._peer_window)
         self.route = route
         self.head = head
         self.assembler: MessageAssembler | None = None  # present while the request is being received
         self.message: bytes | None = None
         self.recv_window = conn.limits.stream_window_bytes
-        self.answered = False
+        self.responded = False
 
     def partial_bytes(self) -> int:
         """Return the buffered size of an incomplete request."""
@@ -92,7 +92,7 @@ class StreamingCall(OutStream):
         "route",
     )
 
-    def __init__(self, conn: AnsweringConnection, stream_id: int, head: RoutedHead) -> None:
+    def __init__(self, conn: RespondingConnection, stream_id: int, head: RoutedHead) -> None:
         super().__init__(stream_id, conn._peer_window)
         self.conn = conn
         self.head = head
@@ -198,7 +198,7 @@ class StreamingCall(OutStream):
         if not self._headers_sent:
             self._headers_sent = True
             block = INITIAL + block
-        conn._answers += 1
+        conn._responses += 1
         self.route.count(code)
         tail = frames.header_frames(self.stream_id, block, end_stream=True)
         if not self.half_closed:
@@ -231,13 +231,13 @@ class StreamingCall(OutStream):
                 self.conn._guard(self, self.handler.on_closed)
 
 
-class AnsweringConnection(Machine):
+class RespondingConnection(Http2Connection):
     """The half of a server connection that sends responses and ends calls.
 
     It implements :class:`~kvserver.wire.handlers.Responder` for unary handlers.
     """
 
-    __slots__ = ("_answers", "_partial_bytes", "_table_news", "_unheard", "peer", "peer_name")
+    __slots__ = ("_closed_locally", "_partial_bytes", "_responses", "_table_size_update", "peer", "peer_name")
 
     def __init__(self, limits: WireLimits, clock: Callable[[], float]) -> None:
         super().__init__(limits, clock)
@@ -245,10 +245,10 @@ class AnsweringConnection(Machine):
         """The client's address, such as "127.0.0.1:1234"."""
         self.peer_name = ""
         """The common name of the client's verified certificate; empty if there is none."""
-        self._answers = 0
+        self._responses = 0
         self._partial_bytes = 0
-        self._table_news: _TableNews | None = None
-        self._unheard: dict[int, None] = {}
+        self._table_size_update: _TableSizeUpdate | None = None
+        self._closed_locally: dict[int, None] = {}
 
     def respond(self, stream_id: int, message: bytes) -> None:
         """Respond to a unary call with a message and status OK, unless it is closed. Hot path: "h2load 10x100"."""
@@ -260,7 +260,7 @@ class AnsweringConnection(Machine):
             return
         self._send_window = window
         route.ok += 1
-        shape = _answer_shapes.get(size)
+        shape = _response_packers.get(size)
         if shape is not None:
             self._out.append(
                 shape(
@@ -281,12 +281,12 @@ class AnsweringConnection(Machine):
                 )
             )
         else:
-            if size <= _ANSWER_SHAPE_BYTES_MAX:
-                _answer_shapes[size] = make_answer_shape(size)
+            if size <= _PACKER_BYTES_MAX:
+                _response_packers[size] = make_response_packer(size)
             self._out.append(
-                pack_answer_start(INITIAL_HEAD, 4, stream_id, INITIAL, size + 5 << 8, 0, stream_id, 0, size)
+                pack_response_start(INITIAL_HEAD, 4, stream_id, INITIAL, size + 5 << 8, 0, stream_id, 0, size)
                 + message
-                + pack_answer_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK)
+                + pack_response_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK)
             )
         if not self._dirty:
             self._wake()
@@ -299,17 +299,19 @@ class AnsweringConnection(Machine):
         if entry is None:
             return
         self._streams[stream_id] = entry
-        call = self._answerable(stream_id)
+        call = self._pending_call(stream_id)
         if call is None:
             return
         if self._queued_bytes > self.limits.queued_bytes_max:
-            self._fail_call(call, Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses", heard=True)
+            self._fail_call(
+                call, Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses", half_closed=True
+            )
             return
-        call.answered = True
+        call.responded = True
         call.route.ok += 1
         self._append_headers(initial_frame(stream_id))
         self._send_message(call, *message)
-        self._send_tail(call, pack_answer_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK))
+        self._send_tail(call, pack_response_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK))
 
     def _send_message(self, stream: OutStream, *parts: bytes) -> None:
         """Send or queue a message."""
@@ -331,18 +333,18 @@ class AnsweringConnection(Machine):
 
     def _on_settings(self, values: Mapping[int, int]) -> None:
         if values.get(frames.SETTINGS_HEADER_TABLE_SIZE, _TABLE_BYTES_DEFAULT) < _TABLE_BYTES_DEFAULT:
-            self._table_news = self._table_news or _TableNews.DUE
+            self._table_size_update = self._table_size_update or _TableSizeUpdate.DUE
             self._set_fast_max()
 
     def _set_fast_max(self) -> None:
         super()._set_fast_max()
-        if self._table_news is _TableNews.DUE:
+        if self._table_size_update is _TableSizeUpdate.DUE:
             self._fast_max = -1
 
     def _append_headers(self, frame: bytes) -> None:
         """Send whole frames that begin with HEADERS."""
-        if self._table_news is _TableNews.DUE:
-            self._table_news = _TableNews.TOLD
+        if self._table_size_update is _TableSizeUpdate.DUE:
+            self._table_size_update = _TableSizeUpdate.SENT
             self._set_fast_max()
             length = int.from_bytes(frame[:3], "big") + 1
             frame = b"".join((length.to_bytes(3, "big"), frame[3:9], _TABLE_EMPTY, frame[9:]))
@@ -354,7 +356,7 @@ class AnsweringConnection(Machine):
         else:
             self._out.append(tail)
 
-    def _answerable(self, stream_id: int) -> UnaryCall | None:
+    def _pending_call(self, stream_id: int) -> UnaryCall | None:
         """Return the unary call if it still awaits its response."""
         entry = self._streams.get(stream_id)
         if isinstance(entry, Route):
@@ -363,7 +365,7 @@ class AnsweringConnection(Machine):
         if isinstance(entry, RoutedHead):
             return self._receiving(stream_id, entry)
         if isinstance(entry, UnaryCall):
-            return None if entry.answered else entry
+            return None if entry.responded else entry
         if isinstance(entry, StreamingCall):
             raise UsageError("respond and fail are for unary calls; a stream is ended with finish")
         return None
@@ -374,40 +376,40 @@ class AnsweringConnection(Machine):
         if isinstance(entry, Route):
             del self._streams[stream_id]
             entry.count(code)
-            self._answers += 1
+            self._responses += 1
             self._append_headers(
                 frames.header_frames(stream_id, INITIAL + trailer_block(code, message), end_stream=True)
             )
             if not self._dirty:
                 self._wake()
             return
-        call = self._answerable(stream_id)
+        call = self._pending_call(stream_id)
         if call is not None:
-            self._fail_call(call, code, message, heard=call.assembler is None)
+            self._fail_call(call, code, message, half_closed=call.assembler is None)
 
-    def _fail_call(self, call: UnaryCall, code: int, message: str, *, heard: bool) -> None:
+    def _fail_call(self, call: UnaryCall, code: int, message: str, *, half_closed: bool) -> None:
         """Fail a call that is off the fast path; ``half_closed`` is whether the client has finished sending."""
-        call.answered = True
+        call.responded = True
         call.route.count(code)
-        self._answers += 1
+        self._responses += 1
         tail = frames.header_frames(call.stream_id, INITIAL + trailer_block(code, message), end_stream=True)
-        if not heard:
+        if not half_closed:
             tail += frames.rst_stream(call.stream_id, ErrorCode.NO_ERROR)
-            self._remember_unheard(call.stream_id)
+            self._mark_closed_locally(call.stream_id)
         self._drop_partial(call)
         self._send_tail(call, tail)
 
     def _tail_sent(self, stream: OutStream) -> None:
         self._streams.pop(stream.stream_id, None)
         if isinstance(stream, StreamingCall) and not stream.half_closed:
-            self._remember_unheard(stream.stream_id)
+            self._mark_closed_locally(stream.stream_id)
 
-    def _remember_unheard(self, stream_id: int) -> None:
+    def _mark_closed_locally(self, stream_id: int) -> None:
         """Record a closed stream on which the client may still send frames."""
-        unheard = self._unheard
-        unheard[stream_id] = None
-        if len(unheard) > 2 * self.limits.streams_max:
-            del unheard[next(iter(unheard))]
+        closed = self._closed_locally
+        closed[stream_id] = None
+        if len(closed) > 2 * self.limits.streams_max:
+            del closed[next(iter(closed))]
 
     def _receiving(self, stream_id: int, head: RoutedHead) -> UnaryCall:
         """Take a unary call off the hot path while its request is being received."""
@@ -447,7 +449,7 @@ class AnsweringConnection(Machine):
         """Reset a stream locally, discarding queued data."""
         stream = self._streams.pop(stream_id, None)
         self._out.append(frames.rst_stream(stream_id, code))
-        self._remember_unheard(stream_id)
+        self._mark_closed_locally(stream_id)
         self._lose(stream, Code.CANCELLED)
         if not self._dirty:
             self._wake()
@@ -461,8 +463,8 @@ class AnsweringConnection(Machine):
         elif isinstance(stream, UnaryCall):
             self._forget_queue(stream)
             self._drop_partial(stream)
-            if not stream.answered:
-                stream.answered = True
+            if not stream.responded:
+                stream.responded = True
                 stream.route.count(code)
         elif isinstance(stream, StreamingCall):
             self._forget_queue(stream)

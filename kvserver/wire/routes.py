@@ -90,7 +90,7 @@ class Routes:
             routes[path] = Route(path, self._methods[path], caller)
         return routes[path]
 
-    def refusal(self, path: bytes) -> tuple[int, str]:
+    def rejection(self, path: bytes) -> tuple[int, str]:
         """Return grpc-go's status code and message for an unknown path."""
         text = path.decode("utf-8", "backslashreplace")
         service, slash, method = text[1:].rpartition("/")

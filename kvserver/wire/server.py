@@ -23,7 +23,7 @@ from kvserver.limits import (
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
-from kvserver.wire.busy_poll import Awake
+from kvserver.wire.busy_poll import BusyPoller
 from kvserver.wire.handlers import (
     HttpRouter,
     RequestHead,
@@ -112,9 +112,9 @@ class GrpcServer:
         self._on_close = on_close
         self._connections: dict[_Protocol, None] = {}
         self._dirty: list[_Protocol] = []
-        self._gathered: list[tuple[_Protocol, bytes]] = []
+        self._batch: list[tuple[_Protocol, bytes]] = []
         self._flush_scheduled = False
-        self._awake = Awake(clock)
+        self._poller = BusyPoller(clock)
         self._timer: asyncio.TimerHandle | None = None
         self._idle: asyncio.Event | None = None
         self._stopping = False
@@ -216,20 +216,20 @@ class GrpcServer:
             if self._idle is not None:
                 self._idle.set()
 
-    def handle_gathered(self) -> None:
+    def process_batch(self) -> None:
         """Process the batched reads and write the responses. Runs in the next loop iteration unless called earlier."""
-        if not self._gathered:
+        if not self._batch:
             return
-        gathered, self._gathered = self._gathered, []
-        for connection, data in gathered:
-            connection._is_gathered = False
+        batch, self._batch = self._batch, []
+        for connection, data in batch:
+            connection._is_batched = False
             connection._dirty = True
             try:
                 connection.receive(data)
             except Exception as error:  # a server bug must not affect the other connections
                 connection._report(error)
                 connection.drop("internal error")
-        self._dirty += [connection for connection, _ in gathered]
+        self._dirty += [connection for connection, _ in batch]
         self.flush()
 
     def _mark(self, connection: _Protocol) -> None:
@@ -253,7 +253,7 @@ class GrpcServer:
             until = self.bytes_sent + WIRE_FLUSH_BYTES
             is_one_of_many = len(dirty) > 1
             if is_one_of_many:
-                self._awake.last = None
+                self._poller.last = None
             for number, connection in enumerate(dirty, 1):
                 connection.flush(is_one_of_many)
                 if self.bytes_sent > until and number < len(dirty):
@@ -288,15 +288,15 @@ def _counters(route: Route, open_calls: int) -> MethodCounters:
 class _Protocol(ServerConnection, asyncio.Protocol):
     """A server connection on a transport."""
 
-    __slots__ = ("_is_gathered", "_linger_until", "_parting", "_server", "_transport")
+    __slots__ = ("_close_timer", "_is_batched", "_linger_until", "_server", "_transport")
 
     def __init__(self, server: GrpcServer, http: HttpRouter | None) -> None:
         super().__init__(server._routes, server.limits, server._clock, http)
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._linger_until: float | None = None
-        self._parting: asyncio.TimerHandle | None = None
-        self._is_gathered = False
+        self._close_timer: asyncio.TimerHandle | None = None
+        self._is_batched = False
         """Whether the server holds batched data from this connection, which must be processed before newer data."""
 
     # asyncio callbacks
@@ -321,33 +321,33 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         server = self._server
-        awake = server._awake
-        if awake.last is self:
-            awake.arrived()
+        poller = server._poller
+        if poller.last is self:
+            poller.arrived()
             is_small = False
         else:
-            awake.last = None
+            poller.last = None
             is_small = len(data) <= WIRE_GATHERED_BYTES_MAX
-        if is_small or self._is_gathered:
-            self._is_gathered = True
-            gathered = server._gathered
-            if not gathered:
-                asyncio.get_running_loop().call_soon(server.handle_gathered)
-            gathered.append((self, data))
+        if is_small or self._is_batched:
+            self._is_batched = True
+            batch = server._batch
+            if not batch:
+                asyncio.get_running_loop().call_soon(server.process_batch)
+            batch.append((self, data))
             return
         self._dirty = True
         self.receive(data)
         self.flush()
 
     def eof_received(self) -> bool:
-        if self._is_gathered:
-            self._server.handle_gathered()
+        if self._is_batched:
+            self._server.process_batch()
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        if self._parting is not None:
-            self._parting.cancel()
+        if self._close_timer is not None:
+            self._close_timer.cancel()
         self.connection_failed(str(error) if error else "connection closed")
         self._server._closed(self)
 
@@ -386,14 +386,14 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             self._server.bytes_sent += len(data)
             transport.write(data)
             if not is_one_of_many:
-                self._server._awake.answered(self)
+                self._server._poller.responded(self)
         if self._pumped:
             self.after_output()
         self._dirty = False
         if self._out or (self._ready and not self._paused and self._send_window > 0):
             self._wake()
         elif self._goaway_sent and self.drained:
-            self._part(transport)
+            self._linger_close(transport)
         elif self.closing and self._linger_until is None:
             self._linger_until = self._clock() + WIRE_LINGER_SECONDS
             if self.fault is not None:
@@ -403,19 +403,19 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             else:
                 transport.close()
 
-    def _part(self, transport: asyncio.Transport) -> None:
+    def _linger_close(self, transport: asyncio.Transport) -> None:
         """Half-close a drained connection, and linger briefly so that the client closes first.
 
         Clients react to data with window updates and pings. On a closed socket these would cause a reset, which loses
         the last responses.
         """
-        if self._parting is not None:
+        if self._close_timer is not None:
             return
         if self.closing or transport.is_closing() or not transport.can_write_eof():
             transport.close()
             return
         self.closing = True
-        self._parting = asyncio.get_running_loop().call_later(SHUTDOWN_LINGER_SECONDS, transport.close)
+        self._close_timer = asyncio.get_running_loop().call_later(SHUTDOWN_LINGER_SECONDS, transport.close)
         try:
             transport.write_eof()
         except OSError:  # the client has reset the connection
@@ -431,7 +431,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             elif isinstance(stream, StreamingCall):
                 if not stream.closed:
                     yield stream.head.route
-            elif isinstance(stream, UnaryCall) and not stream.answered:
+            elif isinstance(stream, UnaryCall) and not stream.responded:
                 yield stream.route
 
     def abort_soon(self) -> None:
@@ -445,7 +445,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def tick(self, now: float) -> None:
         """Enforce the deadlines."""
-        if self._parting is not None:
+        if self._close_timer is not None:
             return
         if self._linger_until is not None:
             if now >= self._linger_until and self._transport is not None:

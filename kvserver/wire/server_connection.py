@@ -40,8 +40,8 @@ from kvserver.wire.http_call import HttpCall
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import MessageAssembler
 from kvserver.wire.request_headers import HeadReader, HttpHead, RoutedHead
-from kvserver.wire.response_encoding import refusal_block
-from kvserver.wire.responses import AnsweringConnection, StreamingCall, UnaryCall
+from kvserver.wire.response_encoding import rejection_block
+from kvserver.wire.responses import RespondingConnection, StreamingCall, UnaryCall
 from kvserver.wire.routes import Route, Routes
 
 _unpack_head = frames.HEAD.unpack_from
@@ -54,7 +54,7 @@ _DRAIN_PING = b"drain-ok"
 _KEEPALIVE_PING = b"alive?\x00\x00"
 
 
-class ServerConnection(AnsweringConnection):
+class ServerConnection(RespondingConnection):
     """The server's connection to one client.
 
     Args:
@@ -227,7 +227,7 @@ class ServerConnection(AnsweringConnection):
         if consumed:
             self._take_data(consumed)
 
-    def _gate(self) -> None:
+    def _update_fast_path(self) -> None:
         open_ = self.greeted and not self.closing and not self._goaway_sent and self._block_parts is None
         self._fast_bytes = 14 if open_ else _NEVER
 
@@ -242,7 +242,7 @@ class ServerConnection(AnsweringConnection):
             return  # the final GOAWAY was sent: ignore new streams
         self._last_stream_id = stream_id
         if len(self._streams) >= self.limits.streams_max:
-            self._remember_unheard(stream_id)
+            self._mark_closed_locally(stream_id)
             self._out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
             self._reset_counted()
             return
@@ -251,7 +251,7 @@ class ServerConnection(AnsweringConnection):
     def _on_trailers(self, stream_id: int, end_stream: bool) -> None:
         stream = self._streams.get(stream_id)
         if stream is None:
-            if stream_id not in self._unheard:
+            if stream_id not in self._closed_locally:
                 raise PeerFaultError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
             self._idle_frame()
             return
@@ -264,9 +264,9 @@ class ServerConnection(AnsweringConnection):
         if head.__class__ is HttpHead:
             self._open_http(stream_id, head, end_stream)
             return
-        refusal = head.refusal
-        if refusal is not None:
-            self._refuse(stream_id, head, refusal, end_stream)
+        rejection = head.rejection
+        if rejection is not None:
+            self._reject(stream_id, head, rejection, end_stream)
             return
         if head.handler is not None:
             self._streams[stream_id] = head
@@ -296,21 +296,21 @@ class ServerConnection(AnsweringConnection):
         if self._goaway_sent:
             call.stop(only_if_endless=True)
 
-    def _refuse(self, stream_id: int, head: RoutedHead, refusal: tuple[int, str, bytes], end_stream: bool) -> None:
+    def _reject(self, stream_id: int, head: RoutedHead, rejection: tuple[int, str, bytes], end_stream: bool) -> None:
         """Reject a request that is malformed or has no handler."""
-        code, text, extra = refusal
+        code, text, extra = rejection
         if code < 0:
             self._reset_counted()
             self._out.append(frames.rst_stream(stream_id, -code))
             if not end_stream:
-                self._remember_unheard(stream_id)
+                self._mark_closed_locally(stream_id)
             return
         head.route.count(code)
-        self._answers += 1
-        self._append_headers(frames.header_frames(stream_id, refusal_block(code, text, extra), end_stream=True))
+        self._responses += 1
+        self._append_headers(frames.header_frames(stream_id, rejection_block(code, text, extra), end_stream=True))
         if not end_stream:
             self._out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
-            self._remember_unheard(stream_id)
+            self._mark_closed_locally(stream_id)
 
     def _on_data(self, stream_id: int, payload: bytes, size: int, end_stream: bool) -> None:
         stream = self._streams.get(stream_id)
@@ -328,9 +328,9 @@ class ServerConnection(AnsweringConnection):
         elif stream_id > self._last_stream_id:
             if not (self._goaway_sent and self._drain_started is None):
                 raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
-        elif stream_id in self._unheard:
+        elif stream_id in self._closed_locally:
             if end_stream:
-                del self._unheard[stream_id]
+                del self._closed_locally[stream_id]
         else:
             raise StreamFaultError(stream_id, ErrorCode.STREAM_CLOSED, "DATA on a closed stream")
 
@@ -356,7 +356,7 @@ class ServerConnection(AnsweringConnection):
             if fault is None and end_stream and call.message is None:
                 fault = GrpcError(Code.INTERNAL, "grpc: a unary call without a request message")
         if fault is not None:
-            self._fail_call(call, fault.code, fault.message, heard=end_stream)
+            self._fail_call(call, fault.code, fault.message, half_closed=end_stream)
             return
         if not end_stream:
             limit = self.limits.stream_window_bytes
@@ -437,7 +437,7 @@ class ServerConnection(AnsweringConnection):
             if self._goaway_sent and self._drain_started is None:
                 return
             raise PeerFaultError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
-        self._unheard.pop(stream_id, None)
+        self._closed_locally.pop(stream_id, None)
         stream = self._streams.pop(stream_id, None)
         if stream is None:
             self._idle_frame()
@@ -467,7 +467,7 @@ class ServerConnection(AnsweringConnection):
     def _end_streams(self, reason: str) -> None:
         super()._end_streams(reason)
         self._fast_max = -1
-        self._gate()
+        self._update_fast_path()
         streams = list(self._streams.values())
         self._streams.clear()
         for stream in streams:
@@ -482,7 +482,7 @@ class ServerConnection(AnsweringConnection):
             self._idle_frame()
             return
         now = self._clock()
-        marker = self._window_granted - self._send_window + self._answers
+        marker = self._window_granted - self._send_window + self._responses
         since = now - self._last_ping_at
         self._last_ping_at = now
         if marker != self._ping_marker:
@@ -515,7 +515,7 @@ class ServerConnection(AnsweringConnection):
         self._drain_started = self._clock()
         self._out.append(frames.goaway(STREAM_ID_MAX, ErrorCode.NO_ERROR, b"graceful_stop"))
         self._send_ping(_DRAIN_PING)
-        self._gate()
+        self._update_fast_path()
         for stream in list(self._streams.values()):
             if isinstance(stream, StreamingCall) and stream.head.route.endless:
                 self._stop_stream(stream)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from os import PathLike
 from typing import Any, Self
 
-from kvserver.security.handshake_errors import is_authority_unknown, meaning_of
+from kvserver.security.handshake_errors import describe_handshake_error, is_unknown_ca
 
 logger = logging.getLogger(__name__)
 
@@ -168,9 +168,10 @@ def why_refused(error: ssl.SSLError, ca_setting: str) -> str:
     """
     if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE") or isinstance(error, ssl.SSLEOFError):
         return "it answered without TLS; if the server speaks no TLS, write http://"
-    if is_authority_unknown(error):
-        return f"{meaning_of(error)}; {ca_setting} names the file with the certificate that signed the server's"
-    return meaning_of(error)
+    if is_unknown_ca(error):
+        reason = describe_handshake_error(error)
+        return f"{reason}; {ca_setting} names the file with the certificate that signed the server's"
+    return describe_handshake_error(error)
 
 
 def _no_password() -> str:

@@ -236,14 +236,14 @@ def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: Home) 
 
 
 def test_an_authority_that_has_ended_says_so(voter: Home) -> None:
-    with pytest.raises(StartupError, match="the CA certificate expired"):
+    with pytest.raises(StartupError, match="the CA certificate has expired"):
         renews(voter, AUTHORITY_DAYS + 1)
 
 
 def test_a_member_whose_ca_has_expired_still_starts(voter: Home, caplog: pytest.LogCaptureFixture) -> None:
     with days_later(AUTHORITY_DAYS + 1):
         cert_renewer.renew_at_start(Config(), voter)
-    assert "the CA certificate expired" in caplog.text
+    assert "the CA certificate has expired" in caplog.text
 
 
 def test_cas_made_with_a_clock_that_was_ahead_work_once_it_is_corrected(tmp_path: Path) -> None:

@@ -24,8 +24,8 @@ def lasting(directory: Path, name: str, days: float, authority: Pair | None = No
     return bare_certificate(directory / f"{name}{days}.crt", name, authority, days=(-99, days))
 
 
-def days_of(pem: bytes, *, of_authorities: bool = False) -> int:
-    found = first_expiry(pem, of_authorities=of_authorities)
+def days_of(pem: bytes, *, is_ca_bundle: bool = False) -> int:
+    found = first_expiry(pem, is_ca_bundle=is_ca_bundle)
     assert found is not None
     return round(found.days_left(time.time()))
 
@@ -38,7 +38,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_the_first_end_in_a_file_counts_but_for_a_renewed_authority(tmp_path: Path) -> None:
     pem = b"".join(lasting(tmp_path, *one).cert.read_bytes() for one in (("a", 90), ("a", 5), ("b", 40)))
     pem += b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
-    assert (days_of(pem), days_of(pem, of_authorities=True)) == (5, 40)
+    assert (days_of(pem), days_of(pem, is_ca_bundle=True)) == (5, 40)
 
 
 @pytest.mark.asyncio

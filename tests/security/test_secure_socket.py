@@ -28,7 +28,7 @@ async def connected(credentials: Credentials, buffer_bytes: int = 0) -> tuple[Se
     if buffer_bytes:
         one.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer_bytes)
     server, client = credentials.accept(one), credentials.connect(other, "localhost")
-    await asyncio.gather(server.shake_hands(60), client.shake_hands(60))
+    await asyncio.gather(server.handshake(60), client.handshake(60))
     return server, client
 
 

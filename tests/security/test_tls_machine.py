@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvserver.security.tls_connection import TlsMachine
+from kvserver.security.tls_connection import TlsConnection
 from tests.support.certificates import Pair, TestAuthority
 
 
@@ -19,15 +19,15 @@ def server_context(pair: Pair) -> ssl.SSLContext:
     return context
 
 
-def connect(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[TlsMachine, TlsMachine]:
+def connect(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[TlsConnection, TlsConnection]:
     """Return a server's and a client's machine after their handshake."""
-    ours = TlsMachine(server, server_side=True)
-    theirs = TlsMachine(client, server_side=False, server_name="localhost")
-    done = theirs.shake_hands()
+    ours = TlsConnection(server, server_side=True)
+    theirs = TlsConnection(client, server_side=False, server_name="localhost")
+    done = theirs.handshake()
     while not done:
-        ours.shake_hands(theirs.output())
-        done = theirs.shake_hands(ours.output())
-    assert ours.shake_hands(theirs.output())
+        ours.handshake(theirs.output())
+        done = theirs.handshake(ours.output())
+    assert ours.handshake(theirs.output())
     return ours, theirs
 
 
@@ -42,7 +42,7 @@ def test_what_is_encrypted_comes_out_however_it_is_cut(
     contexts: tuple[ssl.SSLContext, ssl.SSLContext], messages: list[bytes], data: st.DataObject
 ) -> None:
     ours, theirs = connect(*contexts)
-    encrypted = b"".join(theirs.encrypt(message) for message in messages) + theirs.farewell()
+    encrypted = b"".join(theirs.encrypt(message) for message in messages) + theirs.close_notify()
     cuts = sorted(data.draw(st.lists(st.integers(0, len(encrypted)), max_size=6)))
     pieces = [encrypted[start:end] for start, end in zip([0, *cuts], [*cuts, len(encrypted)], strict=True)]
     assert b"".join(ours.decrypt(piece) for piece in pieces if piece) == b"".join(messages)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from kvserver.limits import TLS_HANDSHAKES_SLICE_SECONDS
-from kvserver.security.handshake_throttle import Turns
+from kvserver.security.handshake_throttle import HandshakeThrottle
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,7 +25,7 @@ class Work:
         self._seconds = seconds
         self._now = 0.0
         self._pass = 0
-        self.turns = Turns(self._loop, lambda: self._now)
+        self.throttle = HandshakeThrottle(self._loop, lambda: self._now)
         self.steps: list[tuple[str, int]] = []
         self._count()
 
@@ -40,9 +40,9 @@ class Work:
 
     async def client(self, name: str) -> None:
         """Take two steps."""
-        for what, has_begun in (("begins", False), ("ends", True)):
+        for what, in_progress in (("begins", False), ("ends", True)):
             taken = f"{name} {what}"
-            assert await self.turns.take(partial(self._step, taken), has_begun=has_begun) == taken
+            assert await self.throttle.take(partial(self._step, taken), in_progress=in_progress) == taken
 
     async def all(self, names: str) -> list[str]:
         """Have these clients connect at once; return their steps in order."""
@@ -72,9 +72,9 @@ async def test_of_short_steps_many_are_taken_in_one_pass_but_not_all() -> None:
 
 
 async def test_who_is_cancelled_holds_up_nobody() -> None:
-    turns = Turns(asyncio.get_running_loop())
+    throttle = HandshakeThrottle(asyncio.get_running_loop())
     taken: list[int] = []
-    waiting = [asyncio.create_task(turns.take(partial(taken.append, n), has_begun=False)) for n in range(4)]
+    waiting = [asyncio.create_task(throttle.take(partial(taken.append, n), in_progress=False)) for n in range(4)]
     await asyncio.sleep(0)  # the first has its turn, the others wait
     waiting[1].cancel()
     async with asyncio.timeout(10):
@@ -83,11 +83,11 @@ async def test_who_is_cancelled_holds_up_nobody() -> None:
 
 
 async def test_a_step_that_fails_is_its_own_clients_business() -> None:
-    turns = Turns(asyncio.get_running_loop())
+    throttle = HandshakeThrottle(asyncio.get_running_loop())
 
     def fail() -> None:
         raise ConnectionResetError
 
-    clients = [turns.take(step, has_begun=False) for step in (fail, fail, lambda: None)]
+    clients = [throttle.take(step, in_progress=False) for step in (fail, fail, lambda: None)]
     outcomes = await asyncio.gather(*clients, return_exceptions=True)
     assert [type(outcome) for outcome in outcomes] == [ConnectionResetError, ConnectionResetError, type(None)]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvserver.system.background_tasks import begin_duty
+from kvserver.system.background_tasks import start_background_task
 
 
 @pytest.mark.asyncio
@@ -14,7 +14,11 @@ async def test_a_failure_is_logged_and_an_end_or_a_cancellation_is_not(caplog: p
     async def fail() -> None:
         raise KeyError("a defect")
 
-    tasks = [begin_duty(asyncio.sleep(0), "ends"), begin_duty(asyncio.sleep(60), "waits"), begin_duty(fail(), "works")]
+    tasks = [
+        start_background_task(asyncio.sleep(0), "ends"),
+        start_background_task(asyncio.sleep(60), "waits"),
+        start_background_task(fail(), "works"),
+    ]
     tasks[1].cancel()
     await asyncio.wait(tasks)
     assert caplog.messages == ["this member no longer works; restart it"]

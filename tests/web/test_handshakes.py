@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from kvserver.web.handshakes import attend, dismiss
+from kvserver.web.handshakes import linger_close, spawn_for_socket
 
 pytestmark = pytest.mark.asyncio
 
@@ -18,7 +18,7 @@ async def test_a_connection_is_closed_whenever_its_task_is_cancelled(turns: int)
     ours.setblocking(False)
     tasks: set[asyncio.Task[None]] = set()
     with theirs:
-        attend(ours, dismiss(ours), tasks)
+        spawn_for_socket(ours, linger_close(ours), tasks)
         for _ in range(turns):
             await asyncio.sleep(0)
         (task,) = tasks

@@ -17,7 +17,7 @@ from kvserver import limits
 from kvserver.errors import StartupError
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
 from kvserver.web import ListenError, connections, listener
-from kvserver.web.listener import Listener, recognise
+from kvserver.web.listener import Listener, detect_protocol
 from kvserver.wire.client import GrpcConnection
 from tests.support.waiting import eventually
 from tests.web.support import Served, serving
@@ -40,19 +40,19 @@ PUT = b'POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{"key":
 def test_every_http_method_is_recognised_when_it_is_complete_and_not_before(method: bytes) -> None:
     line = method + b" / HTTP/1.1"
     for size in range(1, len(method) + 1):
-        assert recognise(line[:size]) is None
-    assert recognise(line[: len(method) + 1]) == "http"
+        assert detect_protocol(line[:size]) is None
+    assert detect_protocol(line[: len(method) + 1]) == "http"
 
 
 def test_the_http2_preface_is_recognised_when_it_is_complete_and_not_before() -> None:
     for size in range(1, 14):
-        assert recognise(PREFACE[:size]) is None
-    assert recognise(PREFACE[:14]) == "grpc"
+        assert detect_protocol(PREFACE[:size]) is None
+    assert detect_protocol(PREFACE[:14]) == "grpc"
 
 
 @pytest.mark.parametrize("data", [b"\x00", b"hello", b"GETX /", b"PRIX", b"get / HTTP/1.1", b"\xff" * 24, b" GET /"])
 def test_garbage_is_recognised_at_once(data: bytes) -> None:
-    assert recognise(data) == "garbage"
+    assert detect_protocol(data) == "garbage"
 
 
 async def put_by_grpc(served: Served) -> None:

@@ -538,7 +538,7 @@ def test_however_often_it_is_asked_to_a_client_never_pings_too_often(is_open: bo
     for _ in range(60):
         client.clock.now += 1.0
         server.clock.now += 1.0
-        client.machine.ask_for_life(client.clock.now)
+        client.machine.send_keepalive(client.clock.now)
         sent = of(client.out(), PING)
         pings += len(sent)
         for item in server.feed(b"".join(frame(PING, 0, 0, ping.payload) for ping in sent)):

@@ -357,7 +357,7 @@ def test_remembered_blocks_and_closed_streams_are_bounded() -> None:
     assert not machine.closing
     assert len(machine._blocks) <= 64
     assert len(machine._head_reader._heads) <= 64
-    assert len(machine._unheard) <= 2000
+    assert len(machine._closed_locally) <= 2000
 
 
 def test_a_client_that_takes_nothing_is_dropped_and_one_that_takes_little_is_not() -> None:

@@ -34,10 +34,10 @@ from kvserver import limits
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.config.flag_parsing import address_of
 from kvserver.errors import Code, KvError, StartupError
-from kvserver.security.handshake_errors import meaning_of
+from kvserver.security.handshake_errors import describe_handshake_error
 from kvserver.security.issuing import replace_file, self_signed
-from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsMachine
-from kvserver.web.handshakes import attend
+from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsConnection
+from kvserver.web.handshakes import spawn_for_socket
 from kvserver.web.protocols import JOIN_GREETING
 
 log = logging.getLogger("kvserver.cluster.channel")
@@ -62,15 +62,15 @@ class UnknownTokenError(NoAnswerError):
 class _Encrypted:
     """TLS on a stream. That of asyncio keeps its socket when it is cancelled before the handshake."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, machine: TlsMachine) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, machine: TlsConnection) -> None:
         self._reader = reader
         self._writer = writer
         self._machine = machine
         self._plain = b""
 
-    async def shake_hands(self) -> None:
+    async def handshake(self) -> None:
         received = b""
-        while not self._machine.shake_hands(received):
+        while not self._machine.handshake(received):
             self._send(self._machine.output())
             received = await self._receive()
         self._send(self._machine.output())
@@ -131,7 +131,7 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
     except (EOFError, ConnectionResetError):
         reason = "the connection was closed: no peer port, an older release, or a cluster without tokens"
     except OSError as error:
-        reason = meaning_of(error)
+        reason = describe_handshake_error(error)
     except ValueError as error:
         reason = str(error)
     else:
@@ -153,9 +153,9 @@ async def _exchange(
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # the proof vouches for the certificate
-    machine = TlsMachine(context, server_side=False)
+    machine = TlsConnection(context, server_side=False)
     stream = _Encrypted(reader, writer, machine)
-    await stream.shake_hands()
+    await stream.handshake()
     opening = secrets.token_bytes(_BYTES) + _hash(body)
     transcript = _hash(machine.certificates()[0]) + await stream.read(_BYTES) + opening
     stream.write(opening + token.proof(transcript))
@@ -197,7 +197,7 @@ class Answerer:
     def take(self, sock: socket.socket, peer: str) -> None:
         """Serve a connection whose greeting has come and is still unread."""
         if len(self._tasks) < limits.JOIN_CONNECTIONS_MAX:
-            attend(sock, self._serve(sock, peer.rpartition(":")[0].strip("[]")), self._tasks)
+            spawn_for_socket(sock, self._serve(sock, peer.rpartition(":")[0].strip("[]")), self._tasks)
         else:
             sock.close()
 
@@ -215,9 +215,9 @@ class Answerer:
                 sock.send(_GO_ON)
                 reader, writer = await asyncio.open_connection(sock=sock)
                 stack.callback(writer.transport.abort)
-                stream = _Encrypted(reader, writer, TlsMachine(self._context, server_side=True))
+                stream = _Encrypted(reader, writer, TlsConnection(self._context, server_side=True))
                 async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
-                    await stream.shake_hands()
+                    await stream.handshake()
                     proved = await self._receive(stream, host)
                 if proved:
                     async with asyncio.timeout(limits.JOIN_REQUEST_SECONDS):

@@ -249,7 +249,7 @@ class StoppedError(Exception):
 def test_it_is_ready_with_a_file_that_has_to_stay(
     once: Once, store: str, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
 ) -> None:
-    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
     SOURCE.write_text("{{ service('down') }}")
     outage = [f"--endpoints=127.0.0.1:{refusing_port()}", "--command-timeout=50ms"]
     with pytest.raises(StoppedError):
@@ -260,7 +260,7 @@ def test_it_is_ready_with_a_file_that_has_to_stay(
 def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
     once: Once, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
     monkeypatch.setattr(updater, "RETRY_SECONDS_MIN", 0.01)
     with pytest.raises(StoppedError):
         once("in.j2:first", "--once=false", "--reload=echo >> attempts; test $(wc -l < attempts) = 3")
@@ -270,7 +270,7 @@ def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
 def test_a_host_name_that_resolves_later_causes_a_round(
     once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updater, "tell_ready", Mock(side_effect=StoppedError))
+    monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.01)
     hosts["a.test"] = lambda: ["10.0.0.1"] if Path("other").exists() else []
     SOURCE.write_text("{{ resolve('a.test')[0] }}")

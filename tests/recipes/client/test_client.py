@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import re
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -256,7 +257,7 @@ async def test_nobody_there_says_where_and_what_to_do() -> None:
 
 async def test_tls_asked_of_a_server_that_speaks_none(node: EmbeddedNode) -> None:
     async with Client(f"https://{node.endpoint}", dial_timeout=SECONDS_MAX) as kv:
-        assert "if the server speaks no TLS, write http://" in await why_unavailable(kv)
+        assert re.search("TLS; if .* http://", await why_unavailable(kv))
 
 
 async def test_a_closed_client_says_so(endpoint: str) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import re
 from contextlib import AsyncExitStack
 
-from kvserver.system.sd_notify import tell_ready
+from kvserver.system.sd_notify import notify_ready
 from recipes.client.client import Client
 from recipes.console.options import parse_listen
 from recipes.ctl.core.application import connected
@@ -67,7 +67,7 @@ def run(invocation: Invocation) -> None:
             update(await when_reachable(lambda: view.read(Selection(SERVICES, True))))
             invocation.line(f"Answering for *.service.{domain} at {', '.join(places)}")
             invocation.stdout.flush()
-            tell_ready()
+            notify_ready()
             await asyncio.Future()
 
     with invocation.background_log():

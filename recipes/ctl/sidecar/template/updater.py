@@ -9,7 +9,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from kvserver.system.sd_notify import tell_ready
+from kvserver.system.sd_notify import notify_ready
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -117,7 +117,7 @@ class FileKeeper:
         """Notify systemd once every file exists, even if it is an earlier one that had to stay."""
         if not self._is_ready and all(os.path.exists(target.destination) for target in self._renderers):
             self._is_ready = True
-            tell_ready()
+            notify_ready()
 
     async def update(self) -> bool:
         """Write what has changed; return whether all files are current.
