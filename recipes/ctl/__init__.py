@@ -1,8 +1,8 @@
-"""``kvctl``: etcdctl's commands, flags, outputs and exit codes, for scripts that parse them.
+"""``kvctl``: a CLI with etcdctl's commands, flags, output and exit codes, so that existing scripts keep working.
 
-``cli`` is the entry, and ``tree`` declares commands and flags. ``core`` is the machinery. The commands are in
-``etcdctl`` (those of the original), ``admin`` (show and tend what recipes keep) and ``sidecar`` (for other programs).
+``cli`` is the entry point, ``tree`` declares commands and flags, and ``core`` is the framework. The commands are in
+``etcdctl`` (compatible commands), ``admin`` (inspect and manage recipes) and ``sidecar`` (for other programs).
 
-A command line tool is started often and lives shortly, so nothing here imports an event loop, and a command's module is
-imported only when it runs. Texts are compared with the genuine etcdctl 3.7.4 by ``tests/ctl``.
+Startup time matters, so nothing here imports an event loop, and command modules are imported lazily. ``tests/ctl``
+compares the output with that of etcdctl 3.7.4.
 """

@@ -1,6 +1,6 @@
-"""``kvctl``'s entry: find the command, parse its flags, run it, turn its end into an exit code.
+"""``kvctl``'s entry point: finds the command, parses its flags, runs it and maps the outcome to an exit code.
 
-``main`` may be called in-process with streams and environment of its own; it changes no global state.
+``main`` can be called in-process with custom streams and environment; it changes no global state.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ EXIT_BY_SIGINT = 130
 EXIT_BY_SIGPIPE = 141
 
 YOUNG_OBJECTS = 50_000
-"""New objects between two garbage collections while a command is imported: none of them is garbage."""
+"""GC threshold while a command is being imported: imports create many objects but no garbage."""
 
 _GC_THRESHOLDS = gc.get_threshold()
 
@@ -38,11 +38,11 @@ def main(
     stderr: BinaryIO | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> int:
-    """Run one command line; without ``argv``, as a process: then it does not return.
+    """Run one command line. Without ``argv``, run as the process's main program and never return.
 
     Args:
-        argv: The arguments without the program's name; the process's when None.
-        stdin: Standard input as bytes; the process's when None, as all that follow.
+        argv: The arguments, without the program name. Defaults to the process's, as do the other parameters.
+        stdin: Binary standard input.
         stdout: Standard output.
         stderr: Standard error.
         environ: Environment variables.
@@ -64,24 +64,24 @@ def main(
         if not _is_broken_pipe(error):
             raise
         if stdout is None:
-            # Whoever read us is gone; keep the interpreter from complaining when it flushes at its end.
+            # The reader has exited. Redirect stdout so that the interpreter's final flush does not fail.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = EXIT_BY_SIGPIPE
     except KeyboardInterrupt:
         if argv is None and sys.platform != "win32":
-            # Die of the signal, so that a shell script that started us ends too.
+            # Re-raise the signal, so that a calling shell script stops too.
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
         code = EXIT_BY_SIGINT
     if argv is None:
-        # All is flushed and nothing is left to do: taking the interpreter apart would cost more than a get does, and
-        # would trip over the thread that reads the orders of an interactive watch.
-        os._exit(code if code < 2**31 else code - 2**32)  # the codes of programs on Windows are unsigned
+        # All output is flushed. Skip interpreter shutdown: it takes longer than a get, and fails on the thread that
+        # reads stdin for an interactive watch.
+        os._exit(code if code < 2**31 else code - 2**32)  # exit codes are unsigned on Windows
     return code
 
 
 def _is_broken_pipe(error: OSError) -> bool:
-    """Return whether a write found no reader, which the C library of Windows reports as an invalid argument."""
+    """Return whether the error is a broken pipe, which the Windows C library reports as ``EINVAL``."""
     if sys.platform == "win32" and (error.errno, error.winerror, error.filename) == (errno.EINVAL, None, None):
         return True
     return isinstance(error, BrokenPipeError)
@@ -109,7 +109,7 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
     bare = not words and flags.given.isdisjoint(flag.name for flag in command.flags)
     if bare and command.bare_is_name and command.parent is not None:
         if stderr.isatty():
-            _say(stderr, f'"{command.name}" is taken as a name. The command is: {command.use_line}\n')
+            _say(stderr, f'"{command.name}" is treated as a name. Usage of the subcommand: {command.use_line}\n')
         command, words = command.parent, [command.name]
     invocation = Invocation(command, flags, words, arguments, streams, environ)
     try:
@@ -125,7 +125,7 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
         stdout.flush()
         if error.text is not None:
             _say(stderr, readable(f"Error: {error.text}\n", keep="\n\t"))
-        if invocation.missing_right and stderr.isatty():  # scripts read what etcdctl says, and nothing else
+        if invocation.missing_right and stderr.isatty():  # scripts must see only etcdctl's output
             _say(stderr, f"{invocation.missing_right}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
             from kvserver.errors import SEE_TROUBLESHOOTING
@@ -142,7 +142,7 @@ def _load(name: str) -> Callable[[Invocation], None]:
 
     module, _, function = name.partition(":")
     run: Callable[[Invocation], None] = getattr(import_module(module), function)
-    if gc.get_threshold()[0] == YOUNG_OBJECTS:  # a command may run for months, and must collect its garbage
+    if gc.get_threshold()[0] == YOUNG_OBJECTS:  # restore normal GC: a command may run for months
         gc.freeze()
         gc.set_threshold(*_GC_THRESHOLDS)
     return run
@@ -175,7 +175,7 @@ def help_command(invocation: Invocation) -> None:
 
 
 def options_command(invocation: Invocation) -> None:
-    """``options``: the flags that every command takes."""
+    """``options``: print the global flags."""
     from recipes.ctl.core.usage import flag_lines
 
     invocation.line("The following options can be passed to any command:\n")

@@ -1,7 +1,7 @@
-"""Every command of ``kvctl`` with its flags: the one place that declares them.
+"""The command tree: declares every ``kvctl`` command and its flags.
 
-Names, defaults and one-line texts are etcdctl's, since help is parsed by completion scripts too. Building the tree
-imports no command.
+Names, defaults and one-line descriptions match etcdctl's, because completion scripts parse the help. Building the tree
+does not import any command module.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
 SECOND = 10**9
 
 _TURN_FLAGS = (
-    Flag("owner", "", "who holds it, for people who look (user, machine and process when not given)"),
-    Flag("try", False, "do not wait: exit code 75 if somebody else holds it"),
-    Flag("timeout", 0, "wait no longer than this: exit code 75 then (for ever when not given)", kind=DURATION),
-    Flag("keep-running", False, "let the command run on after a loss, as etcdctl does"),
+    Flag("owner", "", "owner name shown to operators (default: user, host and process)"),
+    Flag("try", False, "do not wait; exit with code 75 if another client holds it"),
+    Flag("timeout", 0, "exit with code 75 after waiting this long (default: no limit)", kind=DURATION),
+    Flag("keep-running", False, "keep the command running after losing the lock, as etcdctl does"),
     KILL_AFTER,
     STOP_SIGNAL,
 )
@@ -77,18 +77,18 @@ _CLUSTER = Flag("cluster", False, "use all endpoints from the cluster member lis
 
 _PUT_LONG = """Writes one key.
 
-The value is the second argument, or standard input when there is none:
+The value is the second argument. If omitted, it is read from standard input:
 
 $ kvctl put <key> < file
 
-A value that begins with '-' would be taken for a flag; put '--' before it:
+A value that starts with '-' is parsed as a flag unless '--' precedes it:
 
 $ kvctl put <key> -- <value>"""
 
-_TXN_LONG = """Reads one transaction from standard input and runs it as a single step.
+_TXN_LONG = """Reads a transaction from standard input and runs it atomically.
 
-Three lists follow each other, each ended by an empty line: comparisons, the
-operations to run if all of them hold, the operations to run if one does not.
+The input has three sections, each terminated by an empty line: comparisons, the
+operations to run if all comparisons succeed, and the operations to run otherwise.
 
   value("key") = "text"     also: version, create, mod, lease; =, !=, <, >
   mod("key") > "0"
@@ -97,24 +97,24 @@ operations to run if all of them hold, the operations to run if one does not.
   get key --prefix
   del key"""
 
-_MIRROR_LONG = """Copies keys to another cluster, and then follows their changes until it is
-interrupted. It waits while a side cannot be reached, and says at its end with
-which --rev to go on.
+_MIRROR_LONG = """Copies keys to another cluster, then replicates their changes until interrupted.
+Retries while either cluster is unreachable. On exit, prints the --rev from which
+to resume.
 
-The copies have no leases. Other keys of the destination are left alone."""
+Leases are not copied. Other keys in the destination are not modified."""
 
-_RESTORE_LONG = """Makes the data directory of one member from a snapshot file.
+_RESTORE_LONG = """Creates a member's data directory from a snapshot file.
 
 Run it on each machine with the same file, --initial-cluster and --initial-cluster-token, then start the members with
-the same flags. The members found a new cluster; those of the old one cannot join it.
+the same flags. They bootstrap a new cluster, which members of the old cluster cannot join.
 
-At its first start the cluster moves its revision to the microseconds since 1970, so clients notice the change and no
+On first start the cluster bumps its revision to the Unix time in microseconds, so clients detect the restore and no
 fencing token repeats, even if a backup is restored twice. --bump-revision=N adds exactly N instead; 0 keeps the
 revisions and the history."""
 
 
 def get_command() -> Command:
-    """Declare ``get``; txn parses its operations with it too."""
+    """Declare ``get``. Also used to parse ``txn`` operations."""
     return Command(
         "get [options] <key> [range_end]",
         "Gets the key or a range of keys",
@@ -141,7 +141,7 @@ def get_command() -> Command:
 
 
 def put_command() -> Command:
-    """Declare ``put``; txn parses its operations with it too."""
+    """Declare ``put``. Also used to parse ``txn`` operations."""
     return Command(
         "put [options] <key> <value> (<value> can also be given from stdin)",
         "Puts the given key into the store",
@@ -158,7 +158,7 @@ def put_command() -> Command:
 
 
 def del_command() -> Command:
-    """Declare ``del``; txn parses its operations with it too."""
+    """Declare ``del``. Also used to parse ``txn`` operations."""
     return Command(
         "del [options] <key> [range_end]",
         "Removes the specified key or range of keys [key, range_end)",
@@ -174,7 +174,7 @@ def del_command() -> Command:
 
 
 def watch_command() -> Command:
-    """Declare ``watch``; its interactive form parses its lines with it too."""
+    """Declare ``watch``. Also used to parse input lines in interactive mode."""
     return Command(
         "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
         "Watches events stream on keys or prefixes",
@@ -230,7 +230,7 @@ def _endpoint() -> Command:
                 "status",
                 "Prints out the status of endpoints specified in `--endpoints` flag",
                 "recipes.ctl.etcdctl.endpoint:status",
-                long="With --write-out=simple, one line an endpoint: endpoint, ID, version, storage version, "
+                long="With --write-out=simple, one line per endpoint: endpoint, ID, version, storage version, "
                 "db size, in use,\npercentage not in use, quota, is leader, is learner, raft term, raft index, raft "
                 "applied index, errors,\ndowngrade target version, downgrade enabled.",
             ),
@@ -271,15 +271,15 @@ def _member() -> Command:
                 "Lists all members in the cluster",
                 "recipes.ctl.etcdctl.member:list_members",
                 flags=(Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),),
-                long="With --write-out=simple, one line a member: ID, status, name, peer addresses, client addresses, "
-                "is learner.\nA cluster that heals itself adds the role and how long a member has been silent, and "
-                "says on standard error what it waits for.",
+                long="With --write-out=simple, one line per member: ID, status, name, peer addresses, client "
+                "addresses, is learner.\nA self-healing cluster adds each member's role and time since last contact, "
+                "and reports on standard error what it is waiting for.",
             ),
             Command(
                 "promote <memberID>",
                 "Promotes a non-voting member in the cluster",
                 "recipes.ctl.etcdctl.member:promote",
-                long="Makes a learner that has caught up a voting member.",
+                long="Promotes a learner to a voting member once it has caught up.",
             ),
         ),
         group=CLUSTER,
@@ -289,14 +289,13 @@ def _member() -> Command:
 def _cluster() -> Command:
     return Command(
         "cluster <subcommand>",
-        "Commands for a cluster that heals itself (kvserver only)",
+        "Commands for a self-healing cluster (kvserver only)",
         children=(
             Command(
                 "resize <voters>",
-                "Sets how many members vote",
+                "Sets the number of voting members",
                 "recipes.ctl.etcdctl.healing:resize",
-                long="Spares are promoted two at a time; voters beyond the number become spares. 'member list' shows "
-                "how far that is.",
+                long="Spares are promoted two at a time; surplus voters become spares. 'member list' shows progress.",
             ),
         ),
         group=CLUSTER,
@@ -312,7 +311,7 @@ def _snapshot() -> Command:
                 "save <filename>",
                 "Stores an etcd node backend snapshot to a given file",
                 "recipes.ctl.etcdctl.snapshot:save",
-                long="Of several endpoints the first healthy one is taken; if none is, the one with the newest data.",
+                long="Uses the first healthy endpoint or, if none is healthy, the one with the newest data.",
             ),
             Command(
                 "get <filename> <key> [range_end]",
@@ -359,14 +358,14 @@ def _snapshot() -> Command:
                     Flag(
                         "skip-hash-check",
                         False,
-                        "Take a file without a checksum too, and check every value instead (for the database in a data "
-                        "directory of etcd)",
+                        "Accept a file without a checksum and verify every value instead (for a database copied from "
+                        "an etcd data directory)",
                     ),
-                    Flag("initial-memory-map-size", 0, "Accepted for scripts written for etcdutl; changes nothing"),
+                    Flag("initial-memory-map-size", 0, "Ignored; accepted for compatibility with etcdutl"),
                     Flag(
                         "bump-revision",
                         1_000_000_000,
-                        "How much to increase the latest revision after restore; unless given, this applies only to a "
+                        "How much to increase the latest revision after restore; the default applies only to a "
                         "revision that is ahead of the clock",
                     ),
                     Flag(
@@ -436,7 +435,7 @@ def _check() -> Command:
                 "datascale [options]",
                 "Check the memory usage of holding data for different workloads on a given server endpoint.",
                 "recipes.ctl.etcdctl.check:datascale",
-                long="Fills the first endpoint with data, tells how much memory that took, and deletes it again.",
+                long="Writes test data to the first endpoint, reports the memory used, and deletes the data.",
                 flags=flags("datascale", f"The datascale check's workload model. {loads}"),
             ),
         ),
@@ -573,10 +572,10 @@ def _role() -> Command:
 
 
 def build(program: str = "kvctl") -> Command:
-    """Build the whole tree.
+    """Build the command tree.
 
     Args:
-        program: The name of the program in help and error texts.
+        program: The program name shown in help and error messages.
     """
     return Command(
         program,
@@ -655,7 +654,8 @@ def build(program: str = "kvctl") -> Command:
                     Flag("ttl", 60, "timeout for the leader's session"),
                     *_TURN_FLAGS,
                 ),
-                long="Leads until a signal or while a command runs:\n\n$ kvctl elect NAME PROPOSAL -- ./job",
+                long="Holds leadership until interrupted, or while a command runs:\n\n$ kvctl elect NAME PROPOSAL "
+                "-- ./job",
                 group=CONCURRENCY,
             ),
             _downgrade(),
@@ -670,7 +670,7 @@ def build(program: str = "kvctl") -> Command:
                 "completion [bash|zsh|fish]",
                 "Generate completion script",
                 "recipes.ctl.etcdctl.completion:run",
-                long="Prints a script for the shell to load:\n\n$ source <(kvctl completion bash)",
+                long="Prints a shell completion script. To load it:\n\n$ source <(kvctl completion bash)",
                 group=UTILITY,
             ),
             Command("options", "Show the global command-line flags", "recipes.ctl.cli:options_command", group=UTILITY),
@@ -678,7 +678,7 @@ def build(program: str = "kvctl") -> Command:
                 "help [command]",
                 "Help about any command",
                 "recipes.ctl.cli:help_command",
-                long="Shows the help of the command named after it.",
+                long="Shows help for the given command.",
                 group=UTILITY,
             ),
         ),

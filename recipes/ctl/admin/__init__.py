@@ -1,1 +1,1 @@
-"""The commands that show and tend what recipes keep."""
+"""Commands that inspect and manage recipe state."""

@@ -1,4 +1,4 @@
-"""``config``: history, diff, publish, rollback, and staged releases."""
+"""``config``: history, diff, publish, rollback and canary rollouts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 def history(invocation: Invocation) -> None:
-    """Print the versions."""
+    """Print the version history."""
     _arguments(invocation, 1, 1, "one key")
     limit = invocation.flags.number("limit")
 
@@ -60,8 +60,8 @@ def _record(store: ConfigStore, entry: ConfigVersion) -> dict[str, Json]:
 
 
 def diff(invocation: Invocation) -> None:
-    """Print how two versions differ."""
-    _arguments(invocation, 2, 3, "a key, a version, and another one or none for the version in force")
+    """Print the diff between two versions."""
+    _arguments(invocation, 2, 3, "a key, a version, and optionally a second version (default: the active one)")
     old, *others = (_version(word) for word in invocation.words[1:])
     difference = _with_store(invocation, lambda store: store.diff(old, others[0] if others else None))
     if invocation.printer().name == "json":
@@ -71,12 +71,12 @@ def diff(invocation: Invocation) -> None:
 
 
 def publish(invocation: Invocation) -> None:
-    """Store a document."""
+    """Publish a document as a new version."""
     document = _document(invocation)
     why, who = _reason(invocation)
     expected = invocation.flags.number("expect")
     if expected < 0 and "expect" in invocation.flags.given:
-        raise bad_args(f"--expect={expected}: give a version, or 0 for none")
+        raise bad_args(f"--expect={expected}: expected a version, or 0 for none")
 
     async def change(store: ConfigStore) -> int:
         return await store.publish(document, why=why, who=who, expect_version=None if expected < 0 else expected)
@@ -85,7 +85,7 @@ def publish(invocation: Invocation) -> None:
 
 
 def rollback(invocation: Invocation) -> None:
-    """Store an old version anew."""
+    """Republish an earlier version."""
     _arguments(invocation, 2, 2, "a key and a version")
     old = _version(invocation.words[1])
     why, who = _reason(invocation)
@@ -93,14 +93,14 @@ def rollback(invocation: Invocation) -> None:
 
 
 def stage(invocation: Invocation) -> None:
-    """Give a document to some."""
+    """Start a canary rollout."""
     document = _document(invocation)
     why, who = _reason(invocation)
     labels = pairs_of(invocation, "label")
     try:
         percent = float(invocation.flags.text("percent"))
     except ValueError:
-        raise bad_args(f"--percent={invocation.flags.text('percent')}: give a number above 0, at most 100") from None
+        raise bad_args(f"--percent={invocation.flags.text('percent')}: expected a number above 0, up to 100") from None
 
     async def change(store: ConfigStore) -> int:
         return await store.stage(document, percent=percent, labels=labels, why=why, who=who)
@@ -109,14 +109,14 @@ def stage(invocation: Invocation) -> None:
 
 
 def promote(invocation: Invocation) -> None:
-    """Give the staged document to all."""
+    """Roll out the staged document to all instances."""
     _arguments(invocation, 1, 1, "one key")
     why, who = _reason(invocation)
     _change(invocation, "promoted", lambda store: store.promote(why=why, who=who))
 
 
 def abort(invocation: Invocation) -> None:
-    """Withdraw the staged document."""
+    """Abort the canary rollout."""
     _arguments(invocation, 1, 1, "one key")
     why, who = _reason(invocation)
     _with_store(invocation, lambda store: store.abort(why=why, who=who))
@@ -129,16 +129,16 @@ def _change(
     change: Callable[[ConfigStore], Coroutine[None, None, int]],
     document: str | None = None,
 ) -> None:
-    """Change the configuration, and say who refuses the new version.
+    """Apply a change and report the instances that reject the new version.
 
     Args:
         invocation: The command.
-        done: What was done, in a word or two.
-        change: Makes the change; returns the new version.
-        document: The new document, to be checked before; None for one that was stored before.
+        done: The action to print, such as "published".
+        change: Applies the change and returns the new version.
+        document: The new document to validate first, or None if it is already stored.
 
     Raises:
-        CommandError: the change failed, or instances refused the new version.
+        CommandError: The change failed, or instances rejected the new version.
     """
     seconds = invocation.flags.seconds("wait")
 
@@ -147,21 +147,23 @@ def _change(
         if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
             invocation.complain(f"{store.key} is new{_elsewhere(invocation)}")
         version = await change(store)
-        # Without a schema there is no program that would tell.
+        # Without a schema, no application reports rejections.
         return version, await store.wait_refusals(version, seconds=seconds) if has_schema and seconds > 0 else []
 
     version, refusals = _with_store(invocation, work)
     _done(invocation, done, version)
     if refusals:
         told = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
-        raise CommandError(EXIT_ERROR, f"version {version} was refused, and these stay with what they had:{told}")
+        raise CommandError(
+            EXIT_ERROR, f"version {version} was rejected; these instances keep their previous one:{told}"
+        )
 
 
 async def _check(invocation: Invocation, store: ConfigStore, document: str | None) -> bool:
-    """Refuse what programs would refuse, and name fields that they would pass over; return whether there is a schema.
+    """Validate the document and warn about fields that would be ignored. Return whether a schema exists.
 
     Raises:
-        CommandError: the document does not fit the schema.
+        CommandError: The document fails schema validation.
     """
     try:
         if document is None:
@@ -170,21 +172,21 @@ async def _check(invocation: Invocation, store: ConfigStore, document: str | Non
     except ClientError as error:
         if error.code != Code.PERMISSION_DENIED:
             raise
-        return False  # who may change the configuration may not see all that is beside it
+        return False  # write access to the configuration does not imply read access to its schema
     if report.problems and not invocation.flags.on("unchecked"):
         told = "".join(f"\n  {problem}" for problem in report.problems)
         raise CommandError(
             EXIT_ERROR,
-            f"not stored: programs would refuse it, by the schema in {schema_key(store.key)}:{told}"
-            f"\n--unchecked stores it all the same",
+            f"not stored: the document does not match the schema in {schema_key(store.key)}:{told}"
+            f"\nuse --unchecked to store it anyway",
         )
     for name, meant in report.unknown_fields.items():
         hint = f": did you mean {meant!r}?" if meant else ""
-        invocation.complain(f"warning: {name!r} is no field that programs know, so it has no effect{hint}")
+        invocation.complain(f"warning: unknown field {name!r} has no effect{hint}")
     if document.strip() == "":
         invocation.complain("warning: the document is empty, so every field has its default")
     for name in report.repeated_fields:
-        invocation.complain(f"warning: {name!r} stands twice, and the last one counts")
+        invocation.complain(f"warning: duplicate field {name!r}; the last value is used")
     return report.has_schema
 
 
@@ -193,17 +195,17 @@ def _full_key(invocation: Invocation) -> str:
 
 
 def _elsewhere(invocation: Invocation) -> str:
-    """Return where else a configuration may be."""
+    """Return a hint that the configuration may be in a namespace."""
     if invocation.flags.text("namespace"):
         return ""
-    return ": if the program's client has a namespace, give it with --namespace"
+    return ": if the application uses a namespace, pass it with --namespace"
 
 
 def _with_store(invocation: Invocation, work: Callable[[ConfigStore], Coroutine[None, None, T]]) -> T:
     flags = invocation.flags
     format = flags.text("format")
     if format not in ("", "json", "yaml", "toml"):
-        raise bad_args(f"--format={format}: give json, yaml or toml")
+        raise bad_args(f"--format={format}: expected json, yaml or toml")
 
     async def run(client: Client) -> T:
         chosen = cast("DocumentFormat | None", format or None)
@@ -217,7 +219,7 @@ def _with_store(invocation: Invocation, work: Callable[[ConfigStore], Coroutine[
 
 
 def _other_format(invocation: Invocation) -> str:
-    """Return what to add to a refusal when the file's name speaks of another format than the key's."""
+    """Return a hint for a validation error if the file's extension implies a different format than the key's."""
     key, *files = invocation.words
     flags = invocation.flags
     if flags.text("format") or flags.on("tree") or not files or invocation.command.name not in ("publish", "stage"):
@@ -226,8 +228,8 @@ def _other_format(invocation: Invocation) -> str:
     if read_as == written:
         return ""
     return (
-        f". Programs read {key} as {read_as.upper()}, by the key's ending, and {files[0]} is {written.upper()}: "
-        f"publish it as {key}.{written}, or give --format={written} here and format={written!r} in the programs"
+        f". Programs read {key} as {read_as.upper()}, by the key's extension, but {files[0]} is {written.upper()}: "
+        f"publish it as {key}.{written}, or use --format={written} here and format={written!r} in the programs"
     )
 
 
@@ -238,7 +240,7 @@ def _arguments(invocation: Invocation, least: int, most: int, expected: str) -> 
 
 def _version(word: str) -> int:
     if not word.isascii() or not word.isdecimal() or int(word) == 0:
-        raise bad_args(f"{word!r} is no version: give a number that 'config history' lists")
+        raise bad_args(f"invalid version {word!r}: expected a number from 'config history'")
     return int(word)
 
 

@@ -1,4 +1,4 @@
-"""``console``: the cluster in a browser."""
+"""``console``: serves the web console."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from recipes.ctl.core.settings import credentials_of, endpoints_of, http_tls_con
 def run(invocation: Invocation) -> None:
     """Serve the console until Ctrl-C."""
     if invocation.words:
-        raise bad_args("console takes no arguments: --listen says where it listens")
+        raise bad_args("console takes no arguments: use --listen to set the address")
     invocation.read_environment()
     flags = invocation.flags
     host, port = listen_address(invocation)
@@ -44,8 +44,8 @@ def run(invocation: Invocation) -> None:
     )
     if not (options.is_local or cert_file):
         invocation.complain(
-            "Other machines reach this console without encryption, and passwords pass in the clear too: "
-            "give --cert-file and --key-file, or put a proxy with TLS before it"
+            "This console is exposed to other machines without encryption, so passwords are sent in plain text: "
+            "set --cert-file and --key-file, or put it behind a TLS proxy"
         )
     try:
         with invocation.background_log():
@@ -55,7 +55,7 @@ def run(invocation: Invocation) -> None:
 
 
 def listen_address(invocation: Invocation) -> tuple[str, int]:
-    """Return host and port of ``--listen``."""
+    """Return the host and port from ``--listen``."""
     text = invocation.flags.text("listen")
     try:
         return parse_listen(text)
@@ -64,13 +64,13 @@ def listen_address(invocation: Invocation) -> tuple[str, int]:
 
 
 def cannot_listen(host: str, port: int, error: OSError) -> CommandError:
-    """Return the error for an address that cannot be had."""
-    text = f"cannot listen on {host}:{port}: {error.strerror or error}; --listen={host}:0 takes a free port"
+    """Return the error for an address that cannot be bound."""
+    text = f"cannot listen on {host}:{port}: {error.strerror or error}; --listen={host}:0 picks a free port"
     return CommandError(EXIT_ERROR, text)
 
 
 def connection_of(invocation: Invocation) -> Connection:
-    """Return the way to the cluster that the flags describe."""
+    """Return the cluster connection settings from the flags."""
     flags, credentials = invocation.flags, credentials_of(invocation)
     return Connection(
         tuple(endpoints_of(flags)),
@@ -84,15 +84,15 @@ def connection_of(invocation: Invocation) -> Connection:
 
 
 def _check_certificate(cert_file: str, key_file: str) -> None:
-    """Raise what is wrong with the certificate for browsers before the first of them finds out."""
+    """Validate the HTTPS certificate at startup, before a browser connects."""
     if bool(cert_file) != bool(key_file):
-        raise bad_args("--cert-file and --key-file belong together")
+        raise bad_args("--cert-file and --key-file must be set together")
     if not cert_file:
         return
 
     def no_passphrase() -> str:
         raise bad_args(
-            f"--key-file={key_file}: the key is encrypted; give one that is not, readable by this user alone"
+            f"--key-file={key_file}: the key is encrypted; use an unencrypted key readable only by this user"
         )
 
     try:
@@ -100,7 +100,7 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
             read_file(name)
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert_file, key_file, no_passphrase)
     except ssl.SSLError as error:
-        reason = f"no certificate that fits --key-file={key_file} ({error.reason})"
+        reason = f"no certificate matches --key-file={key_file} ({error.reason})"
         raise bad_args(f"--cert-file={cert_file}: {reason}") from None
     except OSError as error:
         raise bad_args(f"{error.filename}: {(error.strerror or str(error)).lower()}") from None
@@ -113,7 +113,7 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
     async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
         if invocation.flags.on("attached"):
             threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
-        invocation.line(f"The console is at {console.url} (Ctrl-C ends it)")
+        invocation.line(f"The console is at {console.url} (press Ctrl-C to stop)")
         invocation.stdout.flush()
         if invocation.flags.on("open") and _has_display():
             await asyncio.to_thread(webbrowser.open, console.url)
@@ -121,15 +121,15 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
 
 
 def _end_with(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
-    """Stop at the end of the input. It runs on a thread, since a loop on Windows cannot wait for a pipe."""
+    """Set ``stop`` at end of input. Runs in a thread, because the Windows event loop cannot poll a pipe."""
     while os.read(source, 4096):
         pass
-    with suppress(RuntimeError):  # the loop has ended before
+    with suppress(RuntimeError):  # the loop is already closed
         loop.call_soon_threadsafe(stop.set)
 
 
 async def _started(connection: Connection, options: Options, *, is_fixed: bool) -> Console:
-    """Return the console; where nobody chose a port and the usual one is taken, on a free one."""
+    """Start the console. If the default port is in use and none was specified, fall back to a free port."""
     try:
         return await Console(connection, options).start()
     except OSError as error:
@@ -139,6 +139,6 @@ async def _started(connection: Connection, options: Options, *, is_fixed: bool) 
 
 
 def _has_display() -> bool:
-    """Return whether there is a screen with somebody in front of it: on a terminal alone, text browsers would open."""
+    """Return whether this is an interactive graphical session. Without a display, a text browser would open."""
     on_screen = sys.platform != "linux" or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
     return on_screen and sys.stdout.isatty()

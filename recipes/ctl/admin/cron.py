@@ -1,4 +1,4 @@
-"""``cron``: jobs with a timetable, and what became of their last runs."""
+"""``cron``: lists cron jobs and their recent runs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print the jobs, or the runs of one."""
+    """Print all jobs, or one job's runs."""
     job = one_name(invocation, "job")
     if job is None:
         jobs = listed(invocation, RecipeKind.TIMETABLE, _jobs)

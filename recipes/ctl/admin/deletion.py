@@ -1,4 +1,4 @@
-"""``kvctl <group> delete NAME``: what the delete commands of all recipes share."""
+"""``kvctl <group> delete NAME``: the shared implementation of the recipes' delete commands."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def run_delete(
 ) -> None:
     """Run ``delete(client, name, force)`` for the command's only argument, and print how many keys it removed."""
     if len(invocation.words) != 1:
-        raise bad_args(f"give the name of one {kind}: {invocation.command.use_line}")
+        raise bad_args(f"expected one {kind} name: {invocation.command.use_line}")
     name, force = invocation.words[0], invocation.flags.on("force")
     print_deleted(invocation, f"{kind} {name}", connected(invocation, lambda client: delete(client, name, force)))
 

@@ -1,6 +1,6 @@
-"""``locks`` and ``elections``: who holds, who waits.
+"""``locks`` and ``elections``: list holders and waiters.
 
-What tells a lock from an election is only what people call it, so each command shows both, with its own words.
+Locks and elections have the same key layout, so both commands list both, with different labels.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ def elections(invocation: Invocation) -> None:
 
 
 def release(invocation: Invocation) -> None:
-    """Say who holds a lock, and delete that holder's key. Its lease stays: it may keep other things too."""
+    """Print a lock's holder and delete its key. The lease is not revoked: other keys may be attached to it."""
     name = one_name(invocation, "lock")
-    if name is None:  # "release" is a prefix like any other then
-        invocation.complain("to free a lock, name it: kvctl locks release NAME")
+    if name is None:  # treat "release" as an ordinary prefix
+        invocation.complain("to release a lock, specify its name: kvctl locks release NAME")
         invocation.words.append("release")
         locks(invocation)
         return
@@ -40,14 +40,14 @@ def release(invocation: Invocation) -> None:
     async def free(client: Client) -> None:
         found = {queue.name: queue.contenders for queue in await queues(client, f"{name}/")}
         if name not in found:
-            hint = f"below it are {', '.join(found)}" if found else "see kvctl locks, and --namespace"
-            raise CommandError(EXIT_ERROR, f"nobody holds {name}; {hint}")
+            hint = f"locks under it: {', '.join(found)}" if found else "check kvctl locks and --namespace"
+            raise CommandError(EXIT_ERROR, f"lock {name} is not held; {hint}")
         holder = found[name][0]
         invocation.line(readable(f"{name} is held by {holder.value or holder.key} (token {holder.token})"))
         invocation.stdout.flush()
         wanted = token or holder.token
         if not (await client.txn(when=[CreateRevision(holder.key) == wanted], then=[Delete(holder.key)])).succeeded:
-            raise CommandError(EXIT_ERROR, f"nobody holds {name} with token {wanted} now; nothing was released")
+            raise CommandError(EXIT_ERROR, f"lock {name} is not held with token {wanted}; nothing was released")
         invocation.line("released")
 
     connected(invocation, free)

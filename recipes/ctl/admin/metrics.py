@@ -1,4 +1,4 @@
-"""``metrics``: how the recipes are doing, for Prometheus."""
+"""``metrics``: a Prometheus exporter for the recipes."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from recipes.inventory.live_catalog import Survey
 from recipes.inventory.metrics import RecipeCollector
 
 TELL_SECONDS = 1.0
-"""How soon it is said that the cluster is lost, or found again."""
+"""Poll interval for reporting that the cluster became unreachable or recovered."""
 
 
 class ScrapeHandler(RequestHandler):
-    """Answers ``/metrics``."""
+    """Serves ``/metrics``."""
 
     def get(self) -> None:
         self.set_header("Content-Type", CONTENT_TYPE)
@@ -35,7 +35,7 @@ class ScrapeHandler(RequestHandler):
 def run(invocation: Invocation) -> None:
     """Serve the metrics until Ctrl-C; without ``--listen``, print them once."""
     if invocation.words:
-        raise bad_args("metrics takes no arguments: --listen says where it listens")
+        raise bad_args("metrics takes no arguments: use --listen to set the address")
     invocation.read_environment()
     with invocation.background_log(), ExitStack() as stack:
         sockets = []
@@ -52,7 +52,7 @@ def run(invocation: Invocation) -> None:
 
 
 async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
-    """Serve on the sockets; without any, return the metrics."""
+    """Serve the metrics on the sockets, or return them if there are no sockets."""
     async with connection.client() as client, asyncio.TaskGroup() as tasks:
         survey = Survey(client, user=connection.user or "", prefix=to_bytes(invocation.flags.text("namespace")))
         registry = CollectorRegistry()
@@ -84,7 +84,7 @@ async def _serve(
     server = HTTPServer(application)
     server.add_sockets(sockets)
     host, port = sockets[0].getsockname()[:2]
-    invocation.line(f"The metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics (Ctrl-C ends it)")
+    invocation.line(f"The metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics (Ctrl-C to stop)")
     invocation.stdout.flush()
     is_lost = False
     try:

@@ -1,4 +1,4 @@
-"""Notes on lists: what grows without bound, and which other namespaces have what an empty list lacks."""
+"""Hints for list commands: warnings about unbounded growth, and other namespaces to try when a list is empty."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 NAMED_MAX = 5
-"""Namespaces that are named, the fullest first."""
+"""Maximum number of namespaces to suggest, largest first."""
 
 
 def listed(
     invocation: Invocation, kind: RecipeKind, read: Callable[[Client], Awaitable[Sequence[T]]], name: str | None = None
 ) -> Sequence[T]:
-    """Return what ``read(client)`` finds. If that is nothing, say on standard error which namespaces have something.
+    """Return the result of ``read(client)``. If it is empty, print the namespaces that have matches to stderr.
 
-    Warnings about unbounded growth go there too. Scripts that ask for JSON are spared the reads for both.
+    Also warns about unbounded growth. With JSON output, both checks are skipped to save the reads.
 
     Args:
         invocation: The command.
-        kind: What it lists.
+        kind: The kind of recipe being listed.
         read: Reads the list.
-        name: The one service, queue or the like that the list is about.
+        name: The service, queue or other recipe that the list is restricted to.
     """
 
     async def read_or_search(client: Client) -> Sequence[T]:
@@ -51,8 +51,8 @@ def listed(
                         invocation.complain(readable(f"Warning: {what}. {advice}"))
                     for hint in [] if found else await _hints(client, kind, name):
                         invocation.complain(readable(hint))
-            except (RecipeError, TimeoutError) as error:  # the list itself is right
-                logger.debug("the notes on a list cannot be read: %r", error)
+            except (RecipeError, TimeoutError) as error:  # the list itself is still correct
+                logger.debug("failed to read the hints for a list: %r", error)
         return found
 
     return connected(invocation, read_or_search)
@@ -67,9 +67,9 @@ async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str
     for namespace, count in counts.most_common(NAMED_MAX):
         what = kind.counted(count) if name is None else f"{name} is"
         if namespace:
-            hints.append(f"{what} below {namespace}: give --namespace {shlex.quote(namespace)} or set KVCTL_NAMESPACE")
+            hints.append(f"{what} under {namespace}: use --namespace {shlex.quote(namespace)} or set KVCTL_NAMESPACE")
         else:
-            hints.append(f"{what} outside all namespaces: give --namespace ''")
+            hints.append(f"{what} outside all namespaces: use --namespace ''")
     if len(counts) > NAMED_MAX:
         hints.append(f"and more in {many(len(counts) - NAMED_MAX, 'other namespace')}")
     return hints

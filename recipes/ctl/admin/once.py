@@ -1,4 +1,4 @@
-"""``once``: what is to happen once, and how that went."""
+"""``once``: lists run-once tasks and their outcomes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print what was begun, failed or is done: all of it, or what has one name."""
+    """Print all started, failed and completed tasks, or only the named one."""
     name = one_name(invocation, "name")
     found = listed(invocation, RecipeKind.ONCE, lambda client: _records(client, name), name)
     show(invocation, found, ("name", "state", "owner", "text", "seconds_left"))

@@ -1,4 +1,4 @@
-"""``queue``: what work queues hold, and what they gave up."""
+"""``queue``: lists work queues and manages their dead letters."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print the queues, or the dead letters of one."""
+    """Print all queues, or one queue's dead letters."""
     name = one_name(invocation, "queue")
     if name is None:
         counts = ("ready", "delayed", "claimed", "dead", "waiting")
@@ -28,13 +28,13 @@ def run(invocation: Invocation) -> None:
 
 
 def retry(invocation: Invocation) -> None:
-    """Put dead letters of a queue back."""
+    """Requeue a queue's dead letters."""
     if not invocation.words:
-        raise bad_args("queue retry needs the name of a queue, and takes the ids of dead letters")
+        raise bad_args("queue retry requires a queue name, optionally followed by dead letter IDs")
     name, *ids = invocation.words
     count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
     if count < len(set(ids)):
-        raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} put back: the others are no dead letters of {name}")
+        raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {name}")
     invocation.line(f"{name}: {count} put back")
 
 

@@ -1,4 +1,4 @@
-"""``services``: who is registered."""
+"""``services``: lists registered services and instances."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print the services, or the instances of one."""
+    """Print all services, or one service's instances."""
     service = one_name(invocation, "service")
     name = invocation.flags.text("format")
     try:
         format = format_of(name)  # type: ignore[arg-type]
     except ValueError:
-        raise bad_args(f'--format={name}: give "native", "grpc-naming" or "skydns"') from None
+        raise bad_args(f'--format={name}: expected "native", "grpc-naming" or "skydns"') from None
     if service is not None:
         columns = ("id", "address", "status", "weight", "version", "tags", "metadata", "seconds_left")
         show(
@@ -34,7 +34,7 @@ def run(invocation: Invocation) -> None:
     elif isinstance(format, Native):
         show(invocation, listed(invocation, RecipeKind.SERVICE, _services), ("service", "instances", "up"))
     else:
-        raise bad_args(f"services in the format {name} cannot be listed: name one")
+        raise bad_args(f"services in the format {name} cannot be listed: specify a service name")
 
 
 async def _services(client: Client) -> list[Record]:

@@ -1,4 +1,4 @@
-"""``topics``: what topics hold, and how far their consumer groups are."""
+"""``topics``: lists topics and the progress of their consumer groups."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print the topics, or the groups of one."""
+    """Print all topics, or one topic's consumer groups."""
     topic = one_name(invocation, "topic")
     if topic is None:
         columns: tuple[str, ...] = ("topic", "messages", "oldest", "newest", "gone", "groups")
@@ -35,20 +35,20 @@ def run(invocation: Invocation) -> None:
 def dead(invocation: Invocation) -> None:
     """Print the dead letters of a consumer group."""
     if len(invocation.words) != 2:
-        raise bad_args("topics dead needs the names of a topic and of a consumer group")
+        raise bad_args("topics dead requires a topic and a consumer group")
     name, group = invocation.words
     found = connected(invocation, lambda client: _dead(client, name, group))
     show(invocation, found, ("id", "offset", "tries", "error", "value"))
 
 
 def retry(invocation: Invocation) -> None:
-    """Have a consumer group handle dead letters once more."""
+    """Redeliver dead letters to a consumer group."""
     if len(invocation.words) < 2:
-        raise bad_args("topics retry needs the names of a topic and of a consumer group, and takes the ids of messages")
+        raise bad_args("topics retry requires a topic and a consumer group, optionally followed by message IDs")
     name, group, *ids = invocation.words
     count = connected(invocation, lambda client: Topic(client, name).consume(group).retry(*ids))
     if count < len(set(ids)):
-        text = f"{count} of {len(set(ids))} given back: {group} has put no others of these aside"
+        text = f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {group}"
         raise CommandError(EXIT_ERROR, text)
     invocation.line(f"{name}, {group}: {count} given back")
 

@@ -1,4 +1,4 @@
-"""The commands that etcdctl does not have: what the recipes keep in the store, readable."""
+"""Declares the commands that inspect and manage recipe state. etcdctl has no equivalents."""
 
 from __future__ import annotations
 
@@ -7,58 +7,58 @@ from recipes.ctl.core.flags import Flag
 from recipes.ctl.sidecar.cron_tree import cron_run, once_run
 from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
 
-RECIPES = "Recipes: what applications keep in the store"
+RECIPES = "Recipe commands"
 
-_NAMESPACE = Flag("namespace", "", "what the application's client puts in front of every key (or KVCTL_NAMESPACE)")
-_WHY = Flag("why", "", "the reason, for the history")
-_WHO = Flag("who", "", "who does it (user and host when not given)")
-_UNCHECKED = Flag("unchecked", False, "store it although it does not fit the schema that a program stored")
-_WAIT = Flag("wait", 1_000_000_000, "how long instances may take to refuse the new version", kind="duration")
+_NAMESPACE = Flag("namespace", "", "key prefix of the application's client (or KVCTL_NAMESPACE)")
+_WHY = Flag("why", "", "reason to record in the history")
+_WHO = Flag("who", "", "author to record in the history (default: user and host)")
+_UNCHECKED = Flag("unchecked", False, "store the document even if it fails schema validation")
+_WAIT = Flag("wait", 1_000_000_000, "how long to wait for instances to reject the new version", kind="duration")
 
-_CONFIG_LONG = """Every change is kept with who made it, when and why. A version is the revision at
-which a document was written; 'config history' lists them.
+_CONFIG_LONG = """Every change is recorded with its author, time and reason. A version is the revision at
+which a document was written; 'config history' lists the versions.
 
 $ kvctl config publish config/app settings.json --why "more load"
 $ kvctl config diff config/app 128
 $ kvctl config rollback config/app 128 --why "it was the network"
 
-A program that uses the configuration stores its schema beside it, and says which
-versions it refused. So a document that does not fit is refused before it is stored.
+Applications store their schema next to the configuration and report the versions they
+reject. A document that fails schema validation is not stored.
 
-A staged release gives a document to some instances first:
+A canary rollout delivers a document to some instances first:
 
 $ kvctl config stage config/app new.json --percent 10
 $ kvctl config promote config/app"""
 
-_LOCKS_LONG = """Shows who holds and who waits, for locks and everything that is made like them:
-'etcdctl lock' and Go's concurrency package too. Tokens grow with every holder."""
+_LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
+'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
-_CRON_LONG = """The runs of a job are listed from the newest on, each with the process that took it. How a
-run went is known of jobs with retry=True: it is running, it ended after so many seconds,
-it waits for another process because its own died, or it was given up. Jobs of 'cron run'
-also have their exit code and last line; -w json has more of the output. A time that no
-process started is listed as missed; the list of jobs counts those among the last 20 times."""
+_CRON_LONG = """Lists a job's runs, newest first, with the process that claimed each. Jobs with retry=True
+also record each run's state: running, finished (with its duration), waiting for a retry
+because its process died, or abandoned. Jobs started by 'cron run' also show the exit code
+and last line of output; -w json shows more output. A scheduled run that no process started
+is listed as missed; the job list counts the missed runs among the last 20."""
 
 
-_CONSOLE_LONG = """Shows the cluster and what applications keep in it, live, and changes it where that is allowed.
-Only this machine can open the page unless --listen says otherwise; beyond it, and where the
-cluster has no users, the console only shows, unless --allow-writes is given.
+_CONSOLE_LONG = """Serves a live web UI for inspecting and, where permitted, editing the cluster and its recipes.
+By default it listens on localhost only. If --listen exposes it to other machines and the
+cluster has no users, the console is read-only unless --allow-writes is set.
 
 $ kvctl console
 $ kvctl console --endpoints 10.0.0.5:2379 --listen 0.0.0.0:8379 --cert-file web.crt --key-file web.key
 
---cert, --key and --cacert are for the way to the cluster, --cert-file and --key-file for browsers."""
+--cert, --key and --cacert secure the cluster connection; --cert-file and --key-file enable HTTPS."""
 
 
-_METRICS_LONG = """Queues, consumer groups, services, locks, timetables and configurations of all namespaces, or
-of one. The keys are listed once and then watched, so a scrape asks the cluster nothing.
-The ages of locks, and on etcd all ages, count from the start of this command at most.
+_METRICS_LONG = """Exports metrics for queues, consumer groups, services, locks, cron jobs and configurations, in
+one namespace or all. Keys are listed once and then watched, so a scrape sends no requests.
+Lock ages, and on etcd all ages, are capped at the uptime of this command.
 
 $ kvctl metrics --listen 127.0.0.1:9379"""
 
 
-_GRANT_LONG = """Grants what a program needs for a recipe, wherever that keeps its keys. A name that ends in /
-stands for all names below it. 'kvctl role get' shows what was granted.
+_GRANT_LONG = """Grants access to all key ranges that a recipe uses. A name that ends in / matches all names
+under that prefix. 'kvctl role get' shows the granted permissions.
 
 $ kvctl role grant-recipe app lock jobs/
 $ kvctl role grant-recipe app queue mail
@@ -69,18 +69,18 @@ service, topic, work."""
 
 
 def grant_recipe() -> Command:
-    """Declare the command that stands among those for roles."""
+    """Declare ``role grant-recipe``."""
     return Command(
         "grant-recipe <role name> <recipe> <name>",
-        "Grants a role what a recipe needs",
+        "Grants a role the permissions that a recipe needs",
         "recipes.ctl.etcdctl.grants:grant_recipe",
         flags=(_NAMESPACE,),
         long=_GRANT_LONG,
     )
 
 
-_UNDELETE_LONG = """Shows what would come back, and asks. Without flags that is the last deletion below the
-prefix. Keys that were written since stay as they are, and nothing is deleted.
+_UNDELETE_LONG = """Previews the keys to restore and asks for confirmation. By default, undoes the last deletion
+under the prefix. Keys written since then are left unchanged, and nothing is deleted.
 
 $ kvctl undelete shop/
 $ kvctl undelete shop/ --before 14:05 --overwrite
@@ -88,22 +88,22 @@ $ kvctl undelete shop/ --from backup.db"""
 
 
 def undelete_command(group: str) -> Command:
-    """Declare the command that stands among those for keys."""
+    """Declare ``undelete``, which help lists with the key-value commands."""
     return Command(
         "undelete <prefix>",
-        "Brings back deleted or overwritten keys",
+        "Restores deleted or overwritten keys",
         "recipes.ctl.recovery.undelete:run",
         flags=(
             Flag("last-change", False, "undo the last revision that deleted or overwrote keys"),
-            Flag("change", 0, "undo what this revision deleted or overwrote"),
-            Flag("rev", 0, "take the keys as they were at this revision"),
-            Flag("before", "", "take the keys as they were at this time (14:05), or so long ago (10m); not on etcd"),
-            Flag("from", "", "take the keys from this backup of kvserver or etcd"),
-            Flag("overwrite", False, "also set back keys that were written since"),
-            Flag("yes", False, "do not ask", short="y"),
-            Flag("dry-run", False, "show every key, and write nothing"),
+            Flag("change", 0, "undo the deletions and overwrites of this revision"),
+            Flag("rev", 0, "restore the keys as of this revision"),
+            Flag("before", "", "restore the keys as of this time (14:05) or this long ago (10m); not on etcd"),
+            Flag("from", "", "restore the keys from this kvserver or etcd backup"),
+            Flag("overwrite", False, "also revert keys that have been written since"),
+            Flag("yes", False, "do not ask for confirmation", short="y"),
+            Flag("dry-run", False, "show every affected key without writing"),
             Flag("list", False, "only list the last revisions that deleted or overwrote keys"),
-            Flag("limit", 20, "how many revisions --list shows"),
+            Flag("limit", 20, "maximum number of revisions for --list"),
         ),
         long=_UNDELETE_LONG,
         group=group,
@@ -117,52 +117,52 @@ def _delete(arguments: str, short: str, run: str, *flags: Flag) -> Command:
 
 
 def recipe_commands() -> tuple[Command, ...]:
-    """Declare them."""
+    """Declare the recipe commands."""
     return (
         Command(
             "console",
-            "Shows the cluster in a browser",
+            "Serves the web console",
             "recipes.ctl.admin.console:run",
             flags=(
-                Flag("listen", "127.0.0.1:8379", "address and port of the console; port 0 for any free one"),
-                Flag("open", True, "open the browser, if there is one"),
-                Flag("attached", False, "end when standard input ends, so with the program that started it"),
-                Flag("read-only", False, "refuse every change"),
-                Flag("allow-writes", False, "let people change things who did not sign in, from other machines too"),
-                Flag("allow-host", [], "further names by which browsers find the console", kind="stringSlice"),
-                Flag("cert-file", "", "certificate that browsers see (PEM): the console is served over TLS then"),
-                Flag("key-file", "", "key of that certificate"),
-                Flag("sign-in", False, "ask for a user even if --cert is that of one (kvserver, and etcd from 3.7 on)"),
+                Flag("listen", "127.0.0.1:8379", "address to listen on; port 0 picks a free port"),
+                Flag("open", True, "open the console in a browser, if available"),
+                Flag("attached", False, "exit when standard input closes, such as when the parent process exits"),
+                Flag("read-only", False, "reject all changes"),
+                Flag("allow-writes", False, "allow changes without signing in, even from other machines"),
+                Flag("allow-host", [], "additional host names under which the console is served", kind="stringSlice"),
+                Flag("cert-file", "", "TLS certificate (PEM) for serving the console over HTTPS"),
+                Flag("key-file", "", "private key for --cert-file"),
+                Flag("sign-in", False, "require sign-in even if --cert identifies a user (kvserver, etcd 3.7+)"),
             ),
             long=_CONSOLE_LONG,
             group=RECIPES,
         ),
         Command(
             "metrics",
-            "Serves metrics of the recipes to Prometheus",
+            "Exports recipe metrics for Prometheus",
             "recipes.ctl.admin.metrics:run",
-            flags=(_NAMESPACE, Flag("listen", "", "address and port; without it the metrics are printed once")),
+            flags=(_NAMESPACE, Flag("listen", "", "address to listen on (default: print the metrics once)")),
             long=_METRICS_LONG,
             group=RECIPES,
         ),
         Command(
             "services [service]",
-            "Lists services, or the instances of one",
+            "Lists services, or a service's instances",
             "recipes.ctl.admin.services:run",
-            flags=(_NAMESPACE, Flag("format", "native", "how records are written: native, grpc-naming or skydns")),
+            flags=(_NAMESPACE, Flag("format", "native", "record format: native, grpc-naming or skydns")),
             group=RECIPES,
         ),
         Command(
             "locks [prefix]",
-            "Lists who holds and who waits for locks",
+            "Lists lock holders and waiters",
             "recipes.ctl.admin.locks:locks",
             shared=(_NAMESPACE,),
             children=(
                 Command(
                     "release <lock>",
-                    "Says who holds a lock and frees it; the next holder may begin before this one has stopped",
+                    "Force-releases a lock and prints its holder, which may still be running when the next one starts",
                     "recipes.ctl.admin.locks:release",
-                    flags=(Flag("token", 0, "only if the holder has this token"),),
+                    flags=(Flag("token", 0, "release only if the holder has this fencing token"),),
                 ),
             ),
             long=_LOCKS_LONG,
@@ -170,7 +170,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "elections [prefix]",
-            "Lists leaders and candidates with what they proclaim",
+            "Lists leaders and candidates with their proclaimed values",
             "recipes.ctl.admin.locks:elections",
             flags=(_NAMESPACE,),
             long=_LOCKS_LONG,
@@ -178,19 +178,19 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "topics [topic]",
-            "Lists topics, or how far the consumer groups of one are",
+            "Lists topics, or the progress of a topic's consumer groups",
             "recipes.ctl.admin.topics:run",
             shared=(_NAMESPACE,),
             children=(
                 *topic_commands(),
                 Command(
                     "dead <topic> <group>",
-                    "Lists the messages that a consumer group put aside",
+                    "Lists the dead letters of a consumer group",
                     "recipes.ctl.admin.topics:dead",
                 ),
                 Command(
                     "retry <topic> <group> [id...]",
-                    "Has a consumer group handle what it put aside once more: messages with these ids, or all",
+                    "Redelivers dead letters to a consumer group (all, unless IDs are given)",
                     "recipes.ctl.admin.topics:retry",
                 ),
                 _delete(
@@ -204,7 +204,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "queue [queue]",
-            "Lists work queues, or the dead letters of one",
+            "Lists work queues, or a queue's dead letters",
             "recipes.ctl.admin.queue:run",
             shared=(_NAMESPACE,),
             children=(
@@ -217,18 +217,19 @@ def recipe_commands() -> tuple[Command, ...]:
                 ),
                 Command(
                     "retry <queue> [id...]",
-                    "Puts dead letters back into a work queue: those with these ids, or all",
+                    "Requeues dead letters (all, unless IDs are given)",
                     "recipes.ctl.admin.queue:retry",
                 ),
                 _delete(
                     "<queue>", "Deletes a work queue with all items and dead letters", "recipes.ctl.admin.queue:delete"
                 ),
             ),
+            long="READY, DELAYED, CLAIMED and DEAD count items. WAITING counts idle consumers, not items.",
             group=RECIPES,
         ),
         Command(
             "work [pool]",
-            "Lists pools of workers, or the workers of one and how far their jobs are",
+            "Lists worker pools, or a pool's workers and their job progress",
             "recipes.ctl.admin.work:run",
             shared=(_NAMESPACE,),
             children=(_delete("<pool>", "Deletes a pool with all jobs and results", "recipes.ctl.admin.work:delete"),),
@@ -236,7 +237,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "once [name]",
-            "Lists what is to happen once: what was begun, failed or is done",
+            "Lists run-once tasks and their state",
             "recipes.ctl.admin.once:run",
             shared=(_NAMESPACE,),
             children=(once_run(),),
@@ -244,7 +245,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "cron [job]",
-            "Lists jobs with a timetable, or the last runs of one",
+            "Lists cron jobs, or a job's recent runs",
             "recipes.ctl.admin.cron:run",
             shared=(_NAMESPACE,),
             children=(
@@ -260,16 +261,16 @@ def recipe_commands() -> tuple[Command, ...]:
 
 def _config() -> Command:
     audience = (
-        Flag("percent", "100", "to this share of the instances"),
-        Flag("label", [], "to instances with these labels, name=value,...", kind="stringSlice"),
+        Flag("percent", "100", "percentage of instances to target"),
+        Flag("label", [], "target instances with these labels (name=value,...)", kind="stringSlice"),
     )
     return Command(
         "config <subcommand>",
         "Configuration related commands",
         shared=(
             _NAMESPACE,
-            Flag("tree", False, "the configuration is a key per field; documents are JSON"),
-            Flag("format", "", "json, yaml or toml (by the key's ending when not given)"),
+            Flag("tree", False, "the configuration is stored as one key per field; documents are JSON"),
+            Flag("format", "", "json, yaml or toml (default: inferred from the key's extension)"),
         ),
         long=_CONFIG_LONG,
         group=RECIPES,
@@ -278,9 +279,9 @@ def _config() -> Command:
                 "history <key>",
                 "Lists the versions of a configuration, newest first",
                 "recipes.ctl.admin.config:history",
-                flags=(Flag("limit", 20, "how many"),),
+                flags=(Flag("limit", 20, "maximum number of versions"),),
             ),
-            Command("diff <key> <version> [version]", "Shows how two versions differ", "recipes.ctl.admin.config:diff"),
+            Command("diff <key> <version> [version]", "Compares two versions", "recipes.ctl.admin.config:diff"),
             Command(
                 "publish <key> [file] (the document can also be given from stdin)",
                 "Stores a new version",
@@ -288,31 +289,29 @@ def _config() -> Command:
                 flags=(
                     _WHY,
                     _WHO,
-                    Flag("expect", -1, "refuse if another version than this is in force"),
+                    Flag("expect", -1, "fail unless this is the active version"),
                     _UNCHECKED,
                     _WAIT,
                 ),
             ),
             Command(
                 "rollback <key> <version>",
-                "Stores an old version as a new one",
+                "Republishes an earlier version",
                 "recipes.ctl.admin.config:rollback",
                 flags=(_WHY, _WHO, _WAIT),
             ),
             Command(
                 "stage <key> [file] (the document can also be given from stdin)",
-                "Gives a document to some instances only",
+                "Starts a canary rollout to a subset of instances",
                 "recipes.ctl.admin.config:stage",
                 flags=(_WHY, _WHO, _UNCHECKED, _WAIT, *audience),
             ),
             Command(
                 "promote <key>",
-                "Gives the staged document to all",
+                "Rolls out the staged document to all instances",
                 "recipes.ctl.admin.config:promote",
                 flags=(_WHY, _WHO, _WAIT),
             ),
-            Command(
-                "abort <key>", "Withdraws the staged document", "recipes.ctl.admin.config:abort", flags=(_WHY, _WHO)
-            ),
+            Command("abort <key>", "Aborts the canary rollout", "recipes.ctl.admin.config:abort", flags=(_WHY, _WHO)),
         ),
     )

@@ -1,4 +1,4 @@
-"""``work``: pools of workers, and how far their jobs are."""
+"""``work``: lists worker pools and the progress of their jobs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Record = dict[str, Json]
 
 
 def run(invocation: Invocation) -> None:
-    """Print the pools, or the workers of one with their jobs."""
+    """Print all pools, or one pool's workers and their jobs."""
     name = one_name(invocation, "pool")
     if name is None:
         counts = ("workers", "under_way", "ready", "delayed", "dead", "results")

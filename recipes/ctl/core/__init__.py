@@ -1,1 +1,1 @@
-"""The machinery of the command line: flags, settings, the connection, printers and exit codes."""
+"""The CLI framework: flags, settings, transport, printers and exit codes."""

@@ -1,6 +1,6 @@
-"""What the commands about recipes share: the applications' own client, and tables of what it finds.
+"""Helpers for the recipe commands: an application-level client, and table output.
 
-These commands use the recipes themselves, so that what they show and do is what applications see and do.
+These commands call the recipes themselves, so they behave exactly as applications do.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _SURROGATES = re.compile("[\ud800-\udfff]+")
 
 
 def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, None, T]]) -> T:
-    """Run ``work(client)`` with a client made from the flags.
+    """Run ``work(client)`` with a client configured from the flags.
 
     Raises:
-        CommandError: it failed.
+        CommandError: ``work`` failed.
     """
     invocation.printer()
     credentials = credentials_of(invocation)
@@ -58,15 +58,15 @@ def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, N
 
 
 def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns: Sequence[str]) -> None:
-    """Print records: as JSON, as a table, or as aligned columns. The last two escape unprintable characters.
+    """Print records as JSON, a table or aligned columns. The last two escape unprintable characters.
 
     Args:
-        invocation: Says how.
-        records: One a line.
-        columns: The fields that people want to see, in their order; JSON has all.
+        invocation: Selects the output format.
+        records: One record per row.
+        columns: The fields to show, in order. JSON output includes all fields.
 
     Raises:
-        CommandError: the format has no way for them.
+        CommandError: The output format does not support records.
     """
     printer = invocation.printer()
     if printer.name == "json":
@@ -88,18 +88,18 @@ def show(invocation: Invocation, records: Sequence[Mapping[str, Json]], columns:
 
 
 def print_json(invocation: Invocation, value: object) -> None:
-    r"""Print a line of JSON. Its strings must be Unicode, so a byte that is not UTF-8 becomes text such as ``\xff``."""
+    r"""Print a line of JSON. JSON strings must be Unicode, so invalid UTF-8 bytes are escaped, as in ``\xff``."""
     invocation.line(orjson.dumps(_unicode(value)))
 
 
 def one_name(invocation: Invocation, what: str) -> str | None:
-    """Return the only argument, None when there is none.
+    """Return the only argument, or None if there is none.
 
     Raises:
-        CommandError: there are several.
+        CommandError: There is more than one argument.
     """
     if len(invocation.words) > 1:
-        raise bad_args(f"{invocation.command.name} takes one {what} at most, not {len(invocation.words)}")
+        raise bad_args(f"{invocation.command.name} takes at most one {what}, got {len(invocation.words)}")
     return invocation.words[0] if invocation.words else None
 
 

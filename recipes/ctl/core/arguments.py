@@ -1,4 +1,4 @@
-"""Arguments and flags that several commands read alike."""
+"""Argument and flag parsing shared by several commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ STOP_SIGNALS = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 
 
 def split_program(invocation: Invocation) -> tuple[list[str], list[str]]:
-    """Return the arguments before ``--``, and the program with its own behind it."""
+    """Return the arguments before ``--``, and the program's command line after it."""
     arguments, words = invocation.arguments, invocation.words
     behind = len(arguments) - arguments.index("--") - 1 if "--" in arguments else 0
     cut = max(0, len(words) - behind)
@@ -22,12 +22,12 @@ def seconds_of(invocation: Invocation, flag: str, *, zero: bool = True) -> float
     """Return a duration flag in seconds, or raise a ``CommandError`` if it is too small."""
     seconds = invocation.flags.seconds(flag)
     if seconds < 0 or not (seconds or zero):
-        raise bad_args(f"--{flag} {seconds:g}s: give {'0 or more' if zero else 'more than 0'}, such as 5s")
+        raise bad_args(f"--{flag} {seconds:g}s: must be {'0 or more' if zero else 'more than 0'}, such as 5s")
     return seconds
 
 
 def stop_signal_of(invocation: Invocation) -> int:
-    """Return ``--stop-signal``, 0 if it is not given; raise a ``CommandError`` if it is no such signal."""
+    """Return ``--stop-signal``, or 0 if it is not set. Raise a ``CommandError`` for an unsupported signal."""
     text = invocation.flags.text("stop-signal") if invocation.flags.has("stop-signal") else ""
     if not text:
         return 0
@@ -35,15 +35,15 @@ def stop_signal_of(invocation: Invocation) -> int:
     for name, number in known.items():
         if text.upper() in (name, f"SIG{name}", str(number)):
             return number
-    raise bad_args(f"--stop-signal {text}: give one of {', '.join(known)}")
+    raise bad_args(f"--stop-signal {text}: expected one of {', '.join(known)}")
 
 
 def pairs_of(invocation: Invocation, flag: str) -> dict[str, str]:
-    """Return a flag that lists ``name=value``, or raise a ``CommandError`` if it lists something else."""
+    """Parse a flag that lists ``name=value`` pairs. Raise a ``CommandError`` for a malformed pair."""
     pairs = {}
     for text in invocation.flags.texts(flag):
         name, equals, value = text.partition("=")
         if not name or not equals:
-            raise bad_args(f"--{flag}={text}: give name=value")
+            raise bad_args(f"--{flag}={text}: expected name=value")
         pairs[name] = value
     return pairs

@@ -1,7 +1,7 @@
-"""The tree of commands, and how a command line finds its command in it.
+"""The command tree, and command lookup.
 
-A command is found by its name or by the beginning of its name if only one sibling has it. Global flags may stand
-before the command's name.
+A command matches by its name or by a prefix that is unique among its siblings. Global flags may precede the command
+name.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from recipes.ctl.core.gotext import quote
 
 
 class UnknownCommandError(Exception):
-    """There is no such command; the text names those that were perhaps meant."""
+    """The command does not exist. The message suggests similar commands."""
 
 
 class Command:
-    """A command or a group of commands, as declared.
+    """The declaration of a command or command group.
 
     Args:
-        use: Its name and arguments as help shows them.
-        short: One line.
-        run: ``module:function`` that runs it, loaded when it does; empty for a group.
-        flags: Its own flags.
-        shared: Flags that its subcommands have too.
-        long: A longer text for help.
+        use: The name and arguments, as shown in help.
+        short: A one-line description.
+        run: The handler as ``module:function``, imported lazily; empty for a group.
+        flags: The command's own flags.
+        shared: Flags that subcommands inherit.
+        long: A longer description for help.
         children: Subcommands.
-        group: The title under which help lists it among its siblings.
-        groups: The titles under which help lists its subcommands, in order; none are needed if they have no groups.
-        bare_is_name: Without arguments and own flags, its name is an argument of the command above:
-            ``queue work`` is about the queue "work".
+        group: The heading under which help lists the command.
+        groups: The headings for the subcommands, in order. Not needed if they are ungrouped.
+        bare_is_name: If used without arguments or its own flags, treat the name as an argument of the parent: ``queue
+            work`` shows the queue "work".
     """
 
     __slots__ = (
@@ -79,26 +79,26 @@ class Command:
 
     @property
     def path(self) -> str:
-        """The names from the root's on."""
+        """The full command name, starting at the root."""
         return self.name if self.parent is None else f"{self.parent.path} {self.name}"
 
     @property
     def root(self) -> Command:
-        """The program itself."""
+        """The root command."""
         return self if self.parent is None else self.parent.root
 
     @property
     def use_line(self) -> str:
-        """How it is called, with all names before its own."""
+        """The usage line, including the parent commands."""
         above = f"{self.parent.path} " if self.parent is not None else ""
         return f"{above}{self.use} [flags]"
 
     def local_flags(self) -> list[Flag]:
-        """Return the flags declared here, by name."""
+        """Return the flags declared by this command, sorted by name."""
         return sorted((*self.flags, *self.shared), key=lambda flag: flag.name)
 
     def inherited_flags(self) -> list[Flag]:
-        """Return the flags of the groups above, by name."""
+        """Return the flags inherited from parent commands, sorted by name."""
         flags: list[Flag] = []
         group = self.parent
         while group is not None:
@@ -107,14 +107,14 @@ class Command:
         return sorted(flags, key=lambda flag: flag.name)
 
     def flag_set(self) -> FlagSet:
-        """Return a fresh set of all flags that may be given."""
+        """Return a new set of all flags that this command accepts."""
         return FlagSet((*self.inherited_flags(), *self.local_flags()))
 
     def find(self, arguments: Sequence[str]) -> tuple[Command, list[str]]:
-        """Return the command meant, and the arguments without the names that led to it.
+        """Return the matching command and the remaining arguments.
 
         Raises:
-            UnknownCommandError: the first word is no command.
+            UnknownCommandError: The first word is not a command.
         """
         command, rest = self, list(arguments)
         while True:
@@ -135,7 +135,7 @@ class Command:
                 return child
             if name and child.name.startswith(name) and not self.run:  # else it may be an argument of this command
                 close.append(child)
-        if len(close) > 1:  # what abbreviates a command of etcdctl still does
+        if len(close) > 1:  # abbreviations that work in etcdctl must keep working
             close = [child for child in close if child._is_of_etcdctl()]
         return close[0] if len(close) == 1 else None
 
@@ -155,7 +155,7 @@ class Command:
 
 
 def _words(flags: FlagSet, arguments: Sequence[str]) -> Iterator[int]:
-    """Return where the arguments that are neither flags nor their values stand."""
+    """Yield the indexes of the positional arguments."""
     skip = False
     for index, argument in enumerate(arguments):
         if skip:

@@ -1,4 +1,4 @@
-"""Exit codes, and the exception that ends a command with one of them."""
+"""Exit codes, and the exception that carries one."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ EXIT_SUCCESS = 0
 EXIT_ERROR = 1
 EXIT_BAD_CONNECTION = 2
 EXIT_INVALID_INPUT = 3
-"""What was read from stdin (txn, watch) makes no sense."""
+"""Invalid input on stdin (txn, watch)."""
 EXIT_BAD_FEATURE = 4
-"""A known flag with a value that is not supported."""
+"""A known flag has an unsupported value."""
 EXIT_INTERRUPTED = 5
 EXIT_NOT_FREE = 75
-"""Of ``--try`` and ``--timeout``: EX_TEMPFAIL, so that a script can tell "somebody else has it" from a failure."""
+"""``EX_TEMPFAIL``, for ``--try`` and ``--timeout``: lets a script distinguish contention from failure."""
 EXIT_BAD_ARGS = 128
 
 
 class CommandError(Exception):
-    """Ends the command: ``Error: <text>`` on stderr, and the exit code.
+    """Aborts the command with an exit code, and prints ``Error: <text>`` to stderr.
 
     Args:
         code: The exit code.
-        text: What stands after ``Error: ``; None for nothing at all.
+        text: The error message, or None to print nothing.
     """
 
     def __init__(self, code: int, text: str | None) -> None:
@@ -30,5 +30,5 @@ class CommandError(Exception):
 
 
 def bad_args(text: str) -> CommandError:
-    """Return the error for wrong arguments."""
+    """Return the error for invalid arguments."""
     return CommandError(EXIT_BAD_ARGS, text)

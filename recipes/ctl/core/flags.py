@@ -1,7 +1,7 @@
-"""Flags, parsed by the rules and with the error texts of the Go library that etcdctl uses.
+"""Flag parsing with the rules and error messages of pflag, the Go library that etcdctl uses.
 
-``--name value``, ``--name=value``, ``-n value``, ``-nvalue``, ``-n=value``; truth values take a value only with ``=``;
-flags and arguments mix freely; ``--`` ends the flags.
+Accepts ``--name value``, ``--name=value``, ``-n value``, ``-nvalue`` and ``-n=value``. Boolean flags take a value only
+with ``=``. Flags and arguments may be interleaved, and ``--`` ends the flags.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SLICE, STRING, BOOL, INT, DURATION = "stringSlice", "string", "bool", "int", "du
 
 
 class FlagError(Exception):
-    """A flag that is unknown or has a value that does not fit; the text is what etcdctl says."""
+    """A flag is unknown or has an invalid value. The message matches etcdctl's."""
 
 
 def _parse_slice(text: str) -> list[str]:
@@ -34,14 +34,14 @@ _PARSERS: dict[str, Callable[[str], Value]] = {
 
 
 class Flag:
-    """One flag as declared.
+    """The declaration of a flag.
 
     Args:
-        name: Its long name.
-        default: Its value when not given; durations in nanoseconds.
-        usage: What help says about it.
-        kind: How its value is read; derived from the default when not given.
-        short: Its one-letter name.
+        name: The long name.
+        default: The default value. Durations are in nanoseconds.
+        usage: The help text.
+        kind: The value type. Inferred from the default if omitted.
+        short: The one-letter name.
     """
 
     __slots__ = ("default", "kind", "name", "short", "usage")
@@ -66,14 +66,14 @@ class Flag:
         return quote(self.default) if isinstance(self.default, str) else str(self.default)
 
 
-KILL_AFTER = Flag("kill-after", 30 * 10**9, "how long a program has between SIGTERM and SIGKILL", kind=DURATION)
+KILL_AFTER = Flag("kill-after", 30 * 10**9, "grace period between SIGTERM and SIGKILL", kind=DURATION)
 STOP_SIGNAL = Flag(
-    "stop-signal", "", "the signal that stops a program instead of SIGTERM, such as QUIT; stops kvctl too"
+    "stop-signal", "", "signal to stop the program with instead of SIGTERM, such as QUIT; also stops kvctl"
 )
 
 
 class FlagSet:
-    """The flags of one command line: declared ones, their values, and which were given."""
+    """The flags of one command line: their declarations, their values, and which ones were set."""
 
     def __init__(self, flags: Iterable[Flag]) -> None:
         self._flags = {flag.name: flag for flag in flags}
@@ -90,7 +90,7 @@ class FlagSet:
         return value
 
     def on(self, name: str) -> bool:
-        """Return a truth flag."""
+        """Return a boolean flag."""
         value = self._values[name]
         assert isinstance(value, bool)
         return value
@@ -112,16 +112,16 @@ class FlagSet:
         return value
 
     def has(self, name: str) -> bool:
-        """Return whether such a flag exists here."""
+        """Return whether the flag is declared."""
         return name in self._flags
 
     # parsing
 
     def set(self, name: str, text: str) -> None:
-        """Give a flag a value from its text.
+        """Parse a value and assign it to a flag.
 
         Raises:
-            FlagError: the value does not fit.
+            FlagError: The value is invalid.
         """
         flag = self._flags[name]
         try:
@@ -136,10 +136,10 @@ class FlagSet:
         self.given.add(name)
 
     def parse(self, arguments: Sequence[str]) -> list[str]:
-        """Take the flags out of the arguments; return the rest.
+        """Parse the flags and return the positional arguments.
 
         Raises:
-            FlagError: a flag is unknown or wrong.
+            FlagError: A flag is unknown or invalid.
         """
         rest: list[str] = []
         waiting = list(reversed(arguments))
@@ -192,15 +192,15 @@ class FlagSet:
             self.set(flag.name, text)
 
     def _meant(self, name: str) -> str:
-        from difflib import get_close_matches  # here, since only a mistake needs it
+        from difflib import get_close_matches  # only needed on errors
 
         found = get_close_matches(name.lower(), self._flags, n=1)
         return f" (did you mean --{found[0]}?)" if found else ""
 
     def takes_next(self, argument: str) -> bool:
-        """Return whether the argument after this one is this flag's value; unknown flags take none... but one.
+        """Return whether this flag consumes the next argument as its value. Unknown flags are assumed to.
 
-        The rule by which the command's name is found before its flags are known.
+        Used to find the command name before the command's flags are known.
         """
         if "=" in argument:
             return False
@@ -214,10 +214,10 @@ class FlagSet:
 
 
 def linearizable(flags: FlagSet) -> bool:
-    """Return what ``--consistency`` asks for.
+    """Return whether ``--consistency`` requests a linearizable read.
 
     Raises:
-        CommandError: it is neither ``l`` nor ``s``.
+        CommandError: The value is neither ``l`` nor ``s``.
     """
     consistency = flags.text("consistency")
     if consistency not in ("s", "l"):

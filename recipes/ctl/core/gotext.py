@@ -1,7 +1,7 @@
-"""Numbers, durations, strings and sizes, read and written as Go's standard library does.
+"""Parses and formats numbers, durations, strings and sizes as Go's standard library does.
 
-etcdctl is a Go program: its outputs and its error texts carry the shapes of ``strconv``, ``time`` and ``fmt``. Scripts
-parse them, so they are reproduced here, and nowhere else. Pure functions only.
+etcdctl's output and error messages use the formats of ``strconv``, ``time`` and ``fmt``. Scripts parse them, so they
+are reproduced here, and only here. All functions are pure.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ _ESCAPES = {7: "\\a", 8: "\\b", 9: "\\t", 10: "\\n", 11: "\\v", 12: "\\f", 13: "
 
 
 def raw(text: str) -> bytes:
-    """Return the bytes of an argument as the system gave them."""
+    """Return the original bytes of a command-line argument."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def quote(value: bytes | str) -> str:
-    r"""Write a Go string literal (``%q``).
+    r"""Format a Go string literal (``%q``).
 
     >>> print(quote(b'a"\n\xff'), quote("ü\u200b"))
     "a\"\n\xff" "ü\u200b"
@@ -41,10 +41,10 @@ def quote(value: bytes | str) -> str:
 
 
 def unquote(literal: bytes) -> bytes:
-    r"""Read a Go string literal in double quotes or backquotes.
+    r"""Parse a Go string literal in double quotes or backquotes.
 
     Raises:
-        ValueError: it is not one.
+        ValueError: The literal is invalid.
 
     >>> unquote(rb'"a\x41\101\u00fc\n"').decode()
     'aAAü\n'
@@ -109,10 +109,10 @@ def unquote(literal: bytes) -> bytes:
 
 
 def parse_int(text: str, base: int = 10, *, unsigned: bool = False) -> int:
-    """Read a 64-bit number as ``strconv.ParseInt`` or ``ParseUint`` does; base 0 takes ``0x`` and the like.
+    """Parse a 64-bit integer as ``strconv.ParseInt`` or ``ParseUint`` does. Base 0 accepts prefixes such as ``0x``.
 
     Raises:
-        ValueError: the text is Go's.
+        ValueError: The input is invalid. The message matches Go's.
 
     >>> parse_int("x")
     Traceback (most recent call last):
@@ -141,10 +141,10 @@ def parse_int(text: str, base: int = 10, *, unsigned: bool = False) -> int:
 
 
 def parse_bool(text: str) -> bool:
-    """Read a flag's truth value as ``strconv.ParseBool`` does.
+    """Parse a boolean as ``strconv.ParseBool`` does.
 
     Raises:
-        ValueError: the text is Go's.
+        ValueError: The input is invalid. The message matches Go's.
     """
     if text in ("1", "t", "T", "true", "TRUE", "True"):
         return True
@@ -157,10 +157,10 @@ _UNITS = {"ns": 1, "us": 1000, "µs": 1000, "μs": 1000, "ms": 10**6, "s": 10**9
 
 
 def parse_duration(text: str) -> int:
-    """Read a duration such as ``1.5h3m2us``; answer nanoseconds.
+    """Parse a duration such as ``1.5h3m2us`` into nanoseconds.
 
     Raises:
-        ValueError: the text is Go's.
+        ValueError: The input is invalid. The message matches Go's.
 
     >>> parse_duration("1m1.5s")
     61500000000
@@ -197,7 +197,7 @@ def parse_duration(text: str) -> int:
 
 
 def format_duration(nanoseconds: int) -> str:
-    """Write a duration as ``time.Duration.String`` does.
+    """Format a duration as ``time.Duration.String`` does.
 
     >>> format_duration(9607083), format_duration(61_500_000_000), format_duration(5 * 10**9), format_duration(0)
     ('9.607083ms', '1m1.5s', '5s', '0s')
@@ -226,7 +226,7 @@ def _fraction(value: int, size: int) -> str:
 
 
 def human_bytes(size: int) -> str:
-    """Write a size with a decimal unit.
+    """Format a size with a decimal unit.
 
     >>> human_bytes(20480), human_bytes(9), human_bytes(1_500_000)
     ('20 kB', '9 B', '1.5 MB')
@@ -242,7 +242,7 @@ def human_bytes(size: int) -> str:
 
 
 def json_string(text: str) -> str:
-    """Write a JSON string as ``encoding/json`` does: HTML's characters are escaped."""
+    """Format a JSON string as ``encoding/json`` does, escaping HTML characters."""
     parts = []
     for character in text:
         code = ord(character)

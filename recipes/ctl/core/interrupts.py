@@ -1,4 +1,4 @@
-"""SIGINT and SIGTERM as a fact that waiting code can look at, so that locks are released and leaders resign."""
+"""Turns SIGINT and SIGTERM into a flag that waiting code can poll, so that locks are released and leaders resign."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ Handler = signal.Handlers | int | None
 
 
 class Interrupts:
-    """Takes the two signals while it is entered, and wakes the client; outside the main thread it takes none.
+    """Context manager that catches both signals and wakes the client. A no-op outside the main thread.
 
     Attributes:
-        seen: Whether one came.
+        seen: Whether a signal was received.
     """
 
     def __init__(self, client: Client) -> None:

@@ -1,8 +1,8 @@
-"""One run of a command: its arguments, flags, streams and environment, and what is made of them when asked.
+"""The context of one command run: arguments, flags, streams, environment, and a lazy client and printer.
 
-A command gets an :class:`Invocation`, reads what it needs, prints through :meth:`Invocation.printer`, and ends early by
-raising :class:`~recipes.ctl.core.exit_codes.CommandError`. The connection and the printer are made when first asked
-for: wrong arguments are found before wrong settings, and those before a server is missed, in etcdctl's order.
+A command receives an :class:`Invocation`, prints through :meth:`Invocation.printer`, and aborts by raising
+:class:`~recipes.ctl.core.exit_codes.CommandError`. The client and printer are created on first use, so errors surface
+in etcdctl's order: invalid arguments, then invalid settings, then an unreachable server.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 
 
 class Invocation:
-    """A command with everything that it works on.
+    """The context in which a command runs.
 
     Args:
         command: The command.
-        flags: Its flags, parsed.
-        words: The arguments that are not flags.
-        arguments: The whole command line, for ``watch``, which looks for ``--`` in it.
-        streams: Standard input, output and error, as bytes.
+        flags: The parsed flags.
+        words: The positional arguments.
+        arguments: The full command line, which ``watch`` searches for ``--``.
+        streams: Binary standard input, output and error.
         environ: Environment variables.
     """
 
@@ -63,22 +63,22 @@ class Invocation:
 
     @property
     def args(self) -> list[bytes]:
-        """The arguments as bytes."""
+        """The positional arguments as bytes."""
         return [raw(word) for word in self.words]
 
     # output
 
     def write(self, text: str | bytes) -> None:
-        """Print on standard output."""
+        """Write to standard output."""
         self.stdout.write(raw(text) if isinstance(text, str) else text)
 
     def line(self, text: str | bytes) -> None:
-        """Print a line on standard output."""
+        """Print a line to standard output."""
         self.write(text)
         self.stdout.write(b"\n")
 
     def complain(self, text: str) -> None:
-        """Print a line on standard error."""
+        """Print a line to standard error."""
         if (log := self._log) is not None:
             log.write(text + "\n")
             return
@@ -88,7 +88,7 @@ class Invocation:
 
     @contextmanager
     def background_log(self) -> Iterator[None]:
-        """Keep :meth:`complain`, logging and warnings from blocking in the body; for every long-running command."""
+        """Make :meth:`complain`, logging and warnings non-blocking in the block. For all long-running commands."""
         from recipes.ctl.core.log import BackgroundLog
 
         is_own = self.stderr is getattr(sys.stderr, "buffer", None)
@@ -100,10 +100,10 @@ class Invocation:
                 self._log = None
 
     def printer(self) -> Printer:
-        """Return the printer of ``--write-out``.
+        """Return the printer selected by ``--write-out``.
 
         Raises:
-            CommandError: there is no such format.
+            CommandError: The format is unknown.
         """
         if self._printer is None:
             self.read_environment()
@@ -116,7 +116,7 @@ class Invocation:
         return self._printer
 
     def ask_password(self, prompt: str) -> str:
-        """Ask for a password: without echo on a terminal, as a line of standard input otherwise.
+        """Prompt for a password: without echo on a terminal, otherwise as a line of standard input.
 
         The prompt goes to standard output.
         """
@@ -132,10 +132,10 @@ class Invocation:
     # connection
 
     def client(self) -> Client:
-        """Return the client for the configured servers; it connects at its first call.
+        """Return the client for the configured endpoints. It connects on its first call.
 
         Raises:
-            CommandError: the settings make no sense, or the user is refused.
+            CommandError: The settings are invalid, or authentication failed.
         """
         if self._client is None:
             self.read_environment()
@@ -148,7 +148,7 @@ class Invocation:
 
     @property
     def missing_right(self) -> str:
-        """What the user lacked for the last call that was refused for want of a right; empty if none was."""
+        """The permission that the last denied call was missing; empty if no call was denied."""
         return "" if self._client is None else self._client.missing_right
 
     @property
@@ -157,13 +157,13 @@ class Invocation:
         return self.flags.seconds("command-timeout")
 
     def read_environment(self) -> None:
-        """Give global flags that were not on the command line their values from the environment, once.
+        """Fill in unset global flags from the environment. Idempotent.
 
-        A value that does not fit its flag is ignored, as etcdctl does.
+        Invalid values are ignored, as in etcdctl.
 
         Raises:
-            CommandError: an ``ETCDCTL_`` variable and a flag name the same setting, which etcdctl refuses. With
-                ``KVCTL_`` variables the flag just wins.
+            CommandError: An ``ETCDCTL_`` variable conflicts with a flag, which etcdctl rejects. Flags simply override
+                ``KVCTL_`` variables.
         """
         if self._environment_read:
             return
@@ -189,17 +189,17 @@ class Invocation:
                 break
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the client."""
         if self._client is not None:
             self._client.close()
 
-    # programs that commands start
+    # child processes
 
     def start_program(self, arguments: list[str], environ: Mapping[str, str]) -> Program:
-        """Start a program on our output streams.
+        """Start a program that shares this command's output streams.
 
         Raises:
-            OSError: it cannot be started.
+            OSError: The program cannot be started.
         """
         from recipes.ctl.core.programs import Program
 
@@ -208,7 +208,7 @@ class Invocation:
 
 
 def system_streams() -> tuple[BinaryIO, BinaryIO, BinaryIO]:
-    """Return the process's own streams. For a closed one the null device is opened, before a socket gets its number."""
+    """Return the standard streams. A closed one is opened on the null device, so that no socket reuses its number."""
     stdin, stdout, stderr = (
         open(os.devnull, "r+b") if stream is None else stream.buffer  # noqa: SIM115
         for stream in (sys.stdin, sys.stdout, sys.stderr)

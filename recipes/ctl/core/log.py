@@ -13,7 +13,7 @@ from typing import BinaryIO
 from kvserver.system.textfile import readable
 
 PENDING_LINES_MAX = 10_000
-"""Lines that wait for a stalled reader; further ones are counted and dropped."""
+"""Maximum lines queued for a stalled reader. Further lines are counted and dropped."""
 
 FLUSH_SECONDS_MAX = 5.0
 """How long a stalled reader can delay the exit."""
@@ -30,7 +30,7 @@ class BackgroundLog(io.TextIOBase):
         self._writer.start()
 
     def write(self, text: str) -> int:
-        """Queue a text, or drop it if the queue is full."""
+        """Queue a string, or drop it if the queue is full."""
         if self._pending.qsize() < PENDING_LINES_MAX:
             self._pending.put(text)
         else:
@@ -51,7 +51,7 @@ class BackgroundLog(io.TextIOBase):
                 reported += count
                 text += f"{count} log lines were dropped: the reader of stderr was too slow\n"
             data = readable(text, keep="\n\t").encode()  # lines quote names and errors from the store
-            with suppress(OSError):  # a closed pipe or a full disk: there is nowhere to report it, and work goes on
+            with suppress(OSError):  # closed pipe or full disk: there is nowhere to report it, so carry on
                 write_unbuffered(self._stream, data)
 
 

@@ -1,4 +1,4 @@
-"""Programs run as etcdctl runs them, in kvctl's own process group: for ``watch`` and ``lock --keep-running``."""
+"""Runs programs as etcdctl does, in kvctl's own process group. Used by ``watch`` and ``lock --keep-running``."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ if TYPE_CHECKING:
 
 
 class Program:
-    """A program that runs.
+    """A running program.
 
-    Its output goes where ours goes. Streams without a file descriptor get it when the program has ended.
+    It shares kvctl's output streams. Streams without a file descriptor receive the output after the program exits.
 
     Args:
         arguments: The program and its arguments.
-        environ: Its environment.
-        stdout: Our standard output.
-        stderr: Our standard error.
+        environ: The program's environment.
+        stdout: kvctl's standard output.
+        stderr: kvctl's standard error.
 
     Raises:
-        OSError: it cannot be started.
+        OSError: The program cannot be started.
     """
 
     def __init__(self, arguments: list[str], environ: Mapping[str, str], stdout: BinaryIO, stderr: BinaryIO) -> None:
@@ -38,13 +38,13 @@ class Program:
         )
 
     def terminate(self) -> None:
-        """Send it SIGTERM, once: many programs take a second one as the order to drop their work."""
+        """Send SIGTERM, at most once: many programs abort their work on a second one."""
         if not self.terminated:
             self.terminated = True
             self._process.terminate()
 
     def wait(self, client: Client | None = None) -> int:
-        """Return its exit status, negative for a signal, and keep ``client`` going until then."""
+        """Wait for the exit status (negative for a signal), servicing ``client``'s connection in the meantime."""
         captured = self._process.communicate() if client is None else self._wait_beside(client)
         for stream, text in zip(self._streams, captured, strict=True):
             if text:
@@ -68,7 +68,7 @@ class Program:
 
 
 def descriptor_of(stream: BinaryIO) -> int | None:
-    """Return the file descriptor of a stream, None if it has none."""
+    """Return a stream's file descriptor, or None if it has none."""
     try:
         return stream.fileno()
     except (OSError, AttributeError):

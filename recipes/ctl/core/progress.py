@@ -1,4 +1,4 @@
-"""How far a command is, for those that take longer than two seconds."""
+"""Progress reporting for commands that take longer than two seconds."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from recipes.ctl.core.invocation import Invocation
 PATIENCE_SECONDS = 2.0
 TERMINAL_SECONDS = 0.2
 LOG_SECONDS = 10.0
-"""Between two lines where no terminal can overwrite one: in the log of a scheduled job."""
+"""Interval between progress lines when stderr is not a terminal, as in the log of a scheduled job."""
 
 
 class ProgressLine:
-    """A line on standard error that grows: ``restored 120 MB of 2.1 GB (5%)``.
+    """A progress line on standard error: ``restored 120 MB of 2.1 GB (5%)``.
 
     Args:
-        invocation: the command.
-        done: what it does, as it is said of what is done.
+        invocation: The command.
+        done: The past-tense verb that starts the line.
     """
 
     def __init__(self, invocation: Invocation, done: str) -> None:
@@ -29,17 +29,17 @@ class ProgressLine:
         self._shown = False
 
     def __call__(self, done_bytes: int, total_bytes: int) -> None:
-        """Tell how many bytes of how many are done."""
+        """Report progress in bytes."""
         if self.is_due():
             share = 100 * done_bytes // max(1, total_bytes)
             self.tell(f"{human_bytes(done_bytes)} of {human_bytes(total_bytes)} ({share}%)")
 
     def is_due(self) -> bool:
-        """Return whether it is time to tell something."""
+        """Return whether the next update is due."""
         return time.monotonic() >= self._next
 
     def tell(self, how_much: str) -> None:
-        """Tell how much is done."""
+        """Print a progress update."""
         self._next = time.monotonic() + (TERMINAL_SECONDS if self._is_terminal else LOG_SECONDS)
         self._write(f"{self._done} {how_much}")
 
@@ -50,6 +50,6 @@ class ProgressLine:
         self._shown = True
 
     def end(self) -> None:
-        """Clear the line on a terminal: the command says itself how it ended."""
+        """Clear the line on a terminal. The command prints its own result."""
         if self._shown and self._is_terminal:
             self._write("")

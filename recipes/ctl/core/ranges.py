@@ -1,4 +1,4 @@
-"""Key ranges as the protocol writes them."""
+"""Converts command-line arguments to the protocol's key ranges."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from kvserver.proto.conventions import EVERY_KEY, prefix_end
 
 
 def resolve(key: bytes, end: bytes | None, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """Return key and end of the range that a command line names.
+    """Return the key and range end that a command line specifies.
 
     Args:
         key: The first argument.
-        end: The second, if there is one.
+        end: The second argument, if any.
         prefix: ``--prefix``.
         from_key: ``--from-key``.
     """

@@ -1,7 +1,7 @@
-"""Watches that outlive connections: each resumes after the last event it told, with no gap and nothing twice.
+"""Watches that survive reconnects: each resumes after its last event, without gaps or duplicates.
 
-One stream carries all watches of a command. When it breaks it is made again, and every watch is created anew from its
-next revision. What a server cancels stays cancelled, unless it wants a fresh token.
+One stream carries all of a command's watches. If it breaks, it is reopened and each watch is recreated from its next
+revision. A watch that the server cancels stays cancelled, unless it only needs a fresh token.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Watch:
     """One watch.
 
     Args:
-        request: How to create it.
+        request: The create request.
     """
 
     __slots__ = ("cancelled", "next_revision", "request", "responses")
@@ -28,7 +28,7 @@ class Watch:
         self.next_revision = request.start_revision
         self.cancelled = False
         self.responses: deque[rpc_pb2.WatchResponse] = deque()
-        """What it told and nobody took yet; creation is not told."""
+        """Unread responses, excluding creation acknowledgements."""
 
 
 class ResumingWatches:
@@ -47,7 +47,7 @@ class ResumingWatches:
         self._denied: set[Watch] = set()
 
     def add(self, request: rpc_pb2.WatchCreateRequest) -> Watch:
-        """Begin a watch."""
+        """Start a watch."""
         watch = Watch(request)
         self._watches.append(watch)
         if self._stream is not None and not self._stream.ended:
@@ -55,14 +55,14 @@ class ResumingWatches:
         return watch
 
     def request_progress(self) -> None:
-        """Ask the server how far the watches are."""
+        """Request a progress notification for all watches."""
         self._open().send(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
 
     def pump(self) -> None:
-        """Deal with what has arrived, making the stream (again) if need be.
+        """Process received messages, opening or reopening the stream if necessary.
 
         Raises:
-            CallError: the server refuses watching.
+            CallError: The server rejected the stream.
         """
         stream = self._stream
         if stream is None:
@@ -87,14 +87,14 @@ class ResumingWatches:
                 self._open()
 
     def _log_in_again(self, reason: str) -> bool:
-        """Return whether a watch that was refused is to be tried again, with the fresh token that this gets."""
+        """Refresh the token if a watch's rejection calls for it. Return whether to retry the watch."""
         if reason.endswith(PermissionDeniedError.message) and self._creating and self._creating[0] not in self._denied:
             self._denied.add(self._creating[0])
-            reason = InvalidAuthTokenError.message  # etcd 3.5.1 does not tell the two apart
+            reason = InvalidAuthTokenError.message  # etcd 3.5.1 does not distinguish the two
         return self._client.log_in_again(reason)
 
     def close(self) -> None:
-        """End all watches."""
+        """Cancel all watches."""
         if self._stream is not None:
             self._stream.cancel()
 
@@ -150,17 +150,17 @@ class ResumingWatches:
 
 
 def cancel_text(response: rpc_pb2.WatchResponse) -> str:
-    """Return why a server cancelled a watch, as etcdctl says it."""
+    """Return the reason why the server cancelled a watch, in etcdctl's wording."""
     if response.compact_revision:
         return "etcdserver: mvcc: required revision has been compacted"
     return response.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
 
 
 def next_events(client: Client, request: rpc_pb2.WatchCreateRequest) -> list[kv_pb2.Event]:
-    """Wait for what a watch tells next.
+    """Create a watch and return its next events.
 
     Raises:
-        CallError: the watch failed, or the user interrupted.
+        CallError: The watch failed, or the user interrupted it.
     """
     watcher = ResumingWatches(client)
     watch = watcher.add(request)

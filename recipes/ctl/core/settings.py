@@ -1,4 +1,4 @@
-"""From flags to a client: endpoints, TLS, user and password, with etcdctl's refusals."""
+"""Builds a client from the flags: endpoints, TLS and credentials. Error messages match etcdctl's."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     import ssl
 
 PASSPHRASE_BYTES_MAX = 1023
-"""What OpenSSL has room for."""
+"""The size of OpenSSL's passphrase buffer."""
 
 
 class Asker(Protocol):
-    """Who wants a client: has the flags, and can be asked and warned."""
+    """The part of an invocation that is needed to build a client: flags, prompts and warnings."""
 
     @property
     def flags(self) -> FlagSet:
@@ -29,27 +29,27 @@ class Asker(Protocol):
         ...
 
     def ask_password(self, prompt: str) -> str:
-        """Ask for a password."""
+        """Prompt for a password."""
         ...
 
     def complain(self, text: str) -> None:
-        """Print a line on standard error."""
+        """Print a line to standard error."""
         ...
 
 
 def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
-    """Make the client; nothing is connected yet.
+    """Create the client without connecting.
 
     Args:
-        asker: Who wants it.
-        endpoints: Others than ``--endpoints``.
+        asker: Provides the flags and prompts.
+        endpoints: Overrides ``--endpoints``.
 
     Raises:
-        CommandError: a setting makes no sense.
+        CommandError: A setting is invalid.
     """
     flags = asker.flags
     if flags.text("discovery-srv"):
-        raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: name the servers with --endpoints")
+        raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: list the servers with --endpoints")
     if endpoints is None:
         endpoints = endpoints_of(flags)
     tls = tls_context(flags)
@@ -71,10 +71,10 @@ def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
 
 
 def endpoints_of(flags: FlagSet) -> list[str]:
-    """Return the addresses of ``--endpoints``.
+    """Return the addresses in ``--endpoints``.
 
     Raises:
-        CommandError: one has no host.
+        CommandError: An endpoint has no host.
     """
     try:
         return split_endpoints(",".join(flags.texts("endpoints")))
@@ -83,15 +83,15 @@ def endpoints_of(flags: FlagSet) -> list[str]:
 
 
 def request_bytes_max(flags: FlagSet) -> int:
-    """Return the size of the largest request that is sent."""
+    """Return the maximum request size."""
     return flags.number("max-request-bytes") or REQUEST_BYTES_MAX
 
 
 def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
-    """Return what the flags say about TLS, None for none.
+    """Return the TLS context from the flags, or None if TLS is off.
 
     Raises:
-        CommandError: a file cannot be read, or holds something else.
+        CommandError: A certificate or key file is unreadable or invalid.
     """
     for name in ("cert", "key", "cacert"):
         if not flags.text(name) and name in flags.given:
@@ -128,7 +128,7 @@ def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bo
     context = ssl.create_default_context()
     try:
         if cacert:
-            # An empty text, as of a file that is being rewritten, would select the system's CAs.
+            # Empty data, as from a file that is being rewritten, would select the system CAs.
             context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace") or "\n")
         if cert:
             _load_pair(context, cert, key, passphrases, may_ask=may_ask)
@@ -145,9 +145,9 @@ def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bo
 
 
 def _load_pair(context: ssl.SSLContext, cert: str, key: str, passphrases: list[str | bytes], *, may_ask: bool) -> None:
-    """Load the client's certificate; the passphrase of its key is asked for on a terminal, or piped in.
+    """Load the client certificate. The key's passphrase is prompted for on a terminal, or read from a pipe.
 
-    It is kept in ``passphrases``: a renewed key is loaded in the background, where nobody can be asked.
+    It is cached in ``passphrases``, because a renewed key is loaded in the background, where no prompt is possible.
     """
     import ssl
 
@@ -169,7 +169,7 @@ def _load_pair(context: ssl.SSLContext, cert: str, key: str, passphrases: list[s
             return piped.removesuffix(b"\n")
         raise bad_args(
             f"--key={key}: the key is encrypted, and there is no terminal to ask for its passphrase; "
-            "give one that is not, readable by this user alone"
+            "use an unencrypted key readable only by this user"
         )
 
     try:
@@ -179,12 +179,12 @@ def _load_pair(context: ssl.SSLContext, cert: str, key: str, passphrases: list[s
         if error.reason == "KEY_VALUES_MISMATCH":
             raise bad_args("tls: private key does not match public key") from None
         if was_asked:
-            raise bad_args(f"--key={key}: the key is encrypted, and this is not its passphrase") from None
+            raise bad_args(f"--key={key}: the key is encrypted, and the passphrase is incorrect") from None
         raise
 
 
 def _has_terminal() -> bool:
-    """Return whether somebody can be asked, also where standard input is a pipe."""
+    """Return whether a terminal is available for prompts, even if standard input is a pipe."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR))
     except OSError:
@@ -193,7 +193,7 @@ def _has_terminal() -> bool:
 
 
 def http_tls_context(flags: FlagSet) -> ssl.SSLContext | None:
-    """Return :func:`tls_context` for the pages that servers have beside gRPC, such as ``/metrics``."""
+    """Return :func:`tls_context` for a server's HTTP endpoints, such as ``/metrics``."""
     context = tls_context(flags)
     if context is not None:
         context.set_alpn_protocols(["http/1.1"])
@@ -201,11 +201,11 @@ def http_tls_context(flags: FlagSet) -> ssl.SSLContext | None:
 
 
 def credentials_of(asker: Asker, whose: str = "") -> Credentials | None:
-    """Return user and password, asking for the password if need be; None for no user.
+    """Return the credentials, prompting for the password if necessary. Return None if no user is set.
 
     Args:
-        asker: Who wants them.
-        whose: ``dest-`` for those at the destination of a mirror.
+        asker: Provides the flags and prompts.
+        whose: The flag prefix: ``dest-`` for a mirror's destination.
     """
     user, password = asker.flags.text(f"{whose}user"), asker.flags.text(f"{whose}password")
     if not user:

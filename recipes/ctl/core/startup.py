@@ -1,6 +1,6 @@
-"""What kvctl does first as a process: it undoes Python's locale coercion, and acts as init if it is PID 1.
+"""Process startup: undoes Python's locale coercion, and acts as init when running as PID 1.
 
-Every command loads this module, so it imports nothing that is not loaded anyway.
+Every command loads this module, so it imports only modules that are already loaded.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def restore_locale() -> None:
     try:
         with open("/proc/self/environ", "rb", buffering=0) as file:
             original = [entry for entry in file.readall().split(b"\0") if entry.startswith(b"LC_CTYPE=")]
-    except OSError:  # without /proc, the user's value cannot be told from Python's
+    except OSError:  # without /proc, the user's value is indistinguishable from Python's
         return
     if original:
         os.environ["LC_CTYPE"] = os.fsdecode(original[0].partition(b"=")[2])
@@ -48,6 +48,6 @@ def fork_if_init() -> None:
                 if ended[0] == child:
                     status = os.waitstatus_to_exitcode(ended[1])
                     os._exit(status if status >= 0 else 128 - status)
-        # Both share a process group, so the child already has what it or the keyboard sent to the group.
+        # The process group is shared, so the child has already received its own and the keyboard's group signals.
         elif received.si_pid != child and (received.si_code != SI_KERNEL or received.si_signo == signal.SIGHUP):
             os.kill(child, received.si_signo)

@@ -1,6 +1,6 @@
-"""The grammar of what ``txn`` and ``watch -i`` read from stdin: words with quotes, and comparisons.
+"""Tokenizer for the input of ``txn`` and ``watch -i``: quoted words and comparisons. Pure functions.
 
-Words are split as a shell would, roughly: ``"double"`` quotes take Go's escapes, ``'single'`` ones take nothing. Pure.
+Words are split roughly as in a shell: ``"double"`` quotes support Go's escapes, ``'single'`` quotes support none.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def split_words(line: bytes) -> list[bytes]:
     """Split a line into words.
 
     Raises:
-        CommandError: a word in double quotes has an escape that means nothing.
+        CommandError: A double-quoted word has an invalid escape.
     """
     words = []
     for word in _WORD.findall(line):
@@ -34,10 +34,10 @@ def split_words(line: bytes) -> list[bytes]:
 
 
 def scan_comparison(text: bytes) -> tuple[int, bytes, bytes, bytes]:
-    r"""Read ``"key") op "value"``; what follows is ignored.
+    r"""Parse ``"key") op "value"``, ignoring trailing input.
 
     Returns:
-        How many of the three were understood, and the three, empty where not.
+        The number of parts parsed, then the key, operator and value. Unparsed parts are empty.
 
     >>> scan_comparison(b'"k") > "0" rest')
     (3, b'k', b'>', b'0')

@@ -1,14 +1,14 @@
-"""A blocking client for one command: one connection, calls and streams over it, failing over between endpoints.
+"""A blocking gRPC client for one command: calls and streams on a single connection, with endpoint failover.
 
-The frames are those of :mod:`kvserver.wire`'s client machine; this is a third shell around it, beside the asyncio ones,
-because a command that makes one call should not spend most of its time on importing an event loop.
+It is a third I/O layer over the sans-I/O client of :mod:`kvserver.wire`, besides the asyncio ones, because a command
+that makes one call should not spend most of its time importing an event loop.
 
-Rules for failures, as in the other client: what surely did not reach a server is sent again until the deadline; what
-only reads is also sent again when a server is unavailable. So is what another member or a fresh token may mend
-(:mod:`recipes._base.error_classification`). Anything else fails with the server's own code and text.
+The retry policy matches the library client's. Requests that certainly did not reach a server are retried until the
+deadline. Reads are also retried when a server is unavailable, as are errors that another member or a fresh token may
+fix (:mod:`recipes._base.error_classification`). Anything else fails with the server's code and message.
 
-Nothing happens between calls: whoever waits (for an answer, an event, a child process) does it in :meth:`Client.wait`,
-which keeps the connection going.
+There is no background I/O. All waiting (for a response, an event or a child process) goes through :meth:`Client.wait`,
+which services the connection.
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ _CTRL_C_SECONDS = 0.2
 """How long Ctrl-C may go unnoticed on Windows."""
 
 READ_BYTES = 1 << 18
-"""Read from the socket at once."""
+"""Maximum bytes per socket read."""
 
 MESSAGE_BYTES_MAX = (1 << 31) - 1
-"""Largest answer taken: a range may be as large as the store."""
+"""Maximum response size. A range may be as large as the whole store."""
 
 REQUEST_BYTES_MAX = 2 << 20
-"""Largest request sent, as with Go's client."""
+"""Maximum request size, as in the Go client."""
 
 RETRY_SECONDS = 0.1
-"""Pause after all endpoints failed; a command is short, so it does not grow."""
+"""Backoff after all endpoints have failed. Constant, because commands are short-lived."""
 
 REFUSALS_MAX = 25
-"""After so many answers that a server is unavailable the last one is the result: about when etcdctl gives up too."""
+"""Give up after this many "unavailable" errors, roughly when etcdctl does."""
 
 DEADLINE_TEXT = "context deadline exceeded"
 CANCELLED_TEXT = "context canceled"
@@ -62,7 +62,7 @@ CANCELLED_TEXT = "context canceled"
 _AUTHENTICATE = "Auth/Authenticate"
 
 _CUT = frozenset({Code.INTERNAL, Code.CANCELLED})
-"""What the reset of a stream comes to, with which proxies end one that is idle."""
+"""Status codes of a stream reset, which is how proxies close idle streams."""
 
 READ_ONLY = frozenset(
     {
@@ -89,7 +89,7 @@ class CallError(Exception):
 
     Attributes:
         code: gRPC status code.
-        message: The server's text.
+        message: The server's error message.
     """
 
     def __init__(self, code: int, message: str) -> None:
@@ -98,7 +98,7 @@ class CallError(Exception):
         self.message = message
 
     def __str__(self) -> str:
-        """Return what etcdctl prints: the server's text alone when it is one of etcd's errors."""
+        """Format the error as etcdctl does: etcd's own errors are printed without a prefix."""
         if self.message.startswith(("etcdserver: ", "auth: ")):
             return self.message
         if self.code == Code.DEADLINE_EXCEEDED:
@@ -117,7 +117,7 @@ def _code_name(code: int) -> str:
 
 
 def _reason(error: OSError, target: Target) -> str:
-    """Return why no connection was made, and what to look at."""
+    """Return the reason for a connection failure, with a hint."""
     if isinstance(error, ConnectionRefusedError):
         return f"{error.strerror}; is a node running there?"
     if target.secure:
@@ -141,7 +141,7 @@ class Credentials:
 
 
 class _Unary:
-    """Where the outcome of a unary call goes."""
+    """Receives the result of a unary call."""
 
     __slots__ = ("deadline", "error", "message", "result", "stream_id")
 
@@ -163,7 +163,7 @@ class _Unary:
 
 
 class Stream(CallStream):
-    """A call with messages in both directions."""
+    """A bidirectional streaming call."""
 
     __slots__ = ("ended", "error", "messages")
 
@@ -179,25 +179,25 @@ class Stream(CallStream):
             self.send_framed(frame_message(request.SerializeToString()))
 
     def on_message(self, message: bytes) -> None:
-        """Keep a message for the reader."""
+        """Buffer a message for the reader."""
         self.messages.append(message)
 
     def on_end(self, error: GrpcError | None) -> None:
-        """Note the end."""
+        """Record the end of the stream."""
         self.ended = True
         self.error = error
 
     def unread_bytes(self) -> int:
-        """Return what the reader has not taken."""
+        """Return the number of buffered bytes."""
         return sum(map(len, self.messages))
 
     def cancel(self) -> None:
-        """End the call at once."""
+        """Cancel the call immediately."""
         self.machine.cancel_stream(self, GrpcError(Code.CANCELLED, "cancelled"))
 
 
 class Target:
-    """An endpoint, taken apart."""
+    """A parsed endpoint."""
 
     __slots__ = ("address", "secure", "text")
 
@@ -222,17 +222,17 @@ class Target:
 
 
 class Connection:
-    """One connection: the machine and its socket."""
+    """One connection: the protocol state machine and its socket."""
 
     def __init__(self, target: Target, tls: ssl.SSLContext | None, timeout: float, answer_bytes_max: int) -> None:
         """Connect.
 
         Raises:
-            OSError: not connected in time.
+            OSError: The connection failed or timed out.
         """
         address = target.address
         if address is None:
-            raise OSError("no port number in the address, write host:port")
+            raise OSError("no port number in the address, expected host:port")
         if isinstance(address, str):
             if sys.platform == "win32":
                 raise OSError("Unix sockets are not available on Windows")
@@ -272,11 +272,11 @@ class Connection:
         self.socket.settimeout(None)
 
     def _await_acceptance(self) -> None:
-        """Wait for the server's first bytes: in TLS 1.3 it judges the client's certificate after the handshake."""
+        """Wait for the server's first bytes: in TLS 1.3, the client certificate is verified after the handshake."""
         self.flush()
         data = self.socket.recv(READ_BYTES)
         if not data:
-            raise OSError("it hung up after the TLS handshake; if it refuses --cert, its log says why")
+            raise OSError("connection closed after the TLS handshake; if --cert was rejected, see the server log")
         self.machine.receive(data)
 
     @property
@@ -285,7 +285,7 @@ class Connection:
         return not (self.machine.closing or self.machine.draining)
 
     def flush(self) -> None:
-        """Send what there is to send."""
+        """Send all pending data."""
         data = self.machine.data_to_send()
         if data:
             try:
@@ -294,7 +294,7 @@ class Connection:
                 self.machine.connection_failed(str(error))
 
     def read(self) -> None:
-        """Take what has arrived; call it when there is something."""
+        """Read the available data. Call only when the socket is readable."""
         try:
             data = self.socket.recv(READ_BYTES)
             while True:
@@ -310,24 +310,24 @@ class Connection:
             self.machine.connection_failed(str(error))
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self.socket.close()
 
 
 class Client:
-    """Calls and streams over the first endpoint that works.
+    """Makes calls and opens streams on the first working endpoint.
 
     Args:
-        endpoints: The servers as on the command line.
-        tls: Context for TLS.
-        credentials: Whom to authenticate as.
-        dial_timeout: How long connecting may take, in seconds.
-        keepalive_seconds: Ping a server that is silent for so long while a stream is open.
-        keepalive_timeout_seconds: Give it up when it has not answered after so long.
-        warn: Told why a server cannot be reached.
-        token: Sent with every call, instead of one that credentials are traded for.
+        endpoints: The server addresses from the command line.
+        tls: The TLS context.
+        credentials: The user to authenticate as.
+        dial_timeout: The connect timeout, in seconds.
+        keepalive_seconds: Ping the server after this much idle time while a stream is open.
+        keepalive_timeout_seconds: Drop the connection if a ping is not acknowledged within this time.
+        warn: Called with the reason when a server is unreachable.
+        token: An auth token to send with every call, instead of authenticating with credentials.
         request_bytes_max: Larger requests are not sent.
-        answer_bytes_max: Larger answers are refused.
+        answer_bytes_max: Larger responses are rejected.
     """
 
     def __init__(
@@ -353,7 +353,7 @@ class Client:
         self.credentials = credentials
         self.token = token.encode()
         self.missing_right = ""
-        """What the user lacked for the last call that was refused for want of a right."""
+        """The permission that the last denied call was missing."""
         self._dial_timeout = dial_timeout
         # etcd drops clients that ping more often than every five seconds; its own client rounds up to ten.
         self.keepalive = (max(10.0, keepalive_seconds), keepalive_timeout_seconds)
@@ -365,7 +365,7 @@ class Client:
         self._wake_pair: tuple[socket.socket, ...] = ()
 
     def only(self, endpoint: str) -> Client:
-        """Return a client like this one for one endpoint."""
+        """Return a copy of this client that uses only one endpoint."""
         client = Client(
             [endpoint],
             tls=self.tls,
@@ -390,13 +390,13 @@ class Client:
         """Call a unary method.
 
         Args:
-            method: ``Service/Method`` of ``etcdserverpb``, or a whole path.
+            method: ``Service/Method`` in ``etcdserverpb``, or a full path.
             request: The request.
-            response_type: The answer's type.
-            timeout: Seconds for all of it, pauses and repetitions included; None for as long as it takes.
+            response_type: The response message class.
+            timeout: The overall timeout in seconds, including retries and backoff; None for no limit.
 
         Raises:
-            CallError: it failed.
+            CallError: The call failed.
         """
         path = (method if method.startswith("/") else f"/etcdserverpb.{method}").encode()
         payload = request.SerializeToString()
@@ -430,20 +430,20 @@ class Client:
                     self.missing_right = missing_right(path, payload, user)
                 raise CallError(error.code, error.message)
             if not error.sent or not connection.usable or len(self.targets) > 1:
-                self._leave(connection)  # the next server may be in a better position, as a learner's neighbours are
+                self._leave(connection)  # the next server may succeed, for example if this is a learner
             if error.sent and refusals % len(self.targets) == 0:
                 self.pause(deadline)
 
     def stream(self, method: str, deadline: float | None = None, *, needs_leader: bool = True) -> Stream:
-        """Open a stream; it lives on one connection and ends with it.
+        """Open a stream. It is bound to one connection and ends with it.
 
         Args:
-            method: ``Service/Method`` of ``etcdserverpb``.
-            deadline: Until when to look for a server.
-            needs_leader: Whether a member that has no leader is to refuse.
+            method: ``Service/Method`` in ``etcdserverpb``.
+            deadline: The deadline for connecting.
+            needs_leader: Whether a member without a leader should reject the stream.
 
         Raises:
-            CallError: no server was reached until the deadline.
+            CallError: No server was reached before the deadline.
         """
         connection = self._connect(deadline)
         stream = Stream(connection.machine)
@@ -452,10 +452,10 @@ class Client:
         return stream
 
     def receive(self, stream: Stream, deadline: float | None = None) -> bytes | None:
-        """Return a stream's next message, None at its end.
+        """Return a stream's next message, or None at the end of the stream.
 
         Raises:
-            CallError: it failed, or the deadline passed.
+            CallError: The stream failed, or the deadline passed.
         """
         if not self.wait(lambda: bool(stream.messages) or stream.ended, deadline):
             raise CallError(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
@@ -468,10 +468,10 @@ class Client:
         return None
 
     def authenticate(self) -> None:
-        """Trade user and password for a token, if there are any.
+        """Exchange the credentials, if any, for a token.
 
         Raises:
-            CommandError: the server refuses them, or none is reached.
+            CommandError: The credentials were rejected, or no server is reachable.
         """
         if self.credentials is not None:
             try:
@@ -491,10 +491,10 @@ class Client:
     # failures
 
     def log_in_again(self, refusal: str, timeout: float | None = None) -> bool:
-        """Get a fresh token if a refusal asks for one; return whether it is worth trying again.
+        """Get a fresh token if the error calls for one. Return whether to retry the call.
 
         Raises:
-            CallError: the servers refuse user or password.
+            CallError: The credentials were rejected.
         """
         had_token = bool(self.token)
         if self.credentials is None or not wants_login(refusal, had_token=had_token):
@@ -504,14 +504,14 @@ class Client:
         except CallError as error:
             if error.code not in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED):
                 raise
-            return True  # the next refusal leads here again
+            return True  # the next rejection triggers another login
         return had_token or bool(self.token)
 
     def recover(self, code: int, message: str) -> bool:
-        """Go to the next server, or log in again, as the end of a stream demands; return whether to open another.
+        """Fail over or log in again, depending on why a stream ended. Return whether to reopen the stream.
 
         Raises:
-            CallError: the servers refuse user or password.
+            CallError: The credentials were rejected.
         """
         if self._has_other_member_for(message):
             if self._connection is not None:
@@ -526,11 +526,11 @@ class Client:
     # waiting
 
     def wait(self, until: Callable[[], bool], deadline: float | None = None) -> bool:
-        """Keep things going until ``until()`` holds; return False when the deadline passed first."""
+        """Service the connection until ``until()`` is true. Return False if the deadline passes first."""
         while True:
             if until():
                 return True
-            # Only now: asking may have connected, or given it something to send.
+            # Read it after until(), which may have connected or queued data.
             connection = self._connection
             if connection is not None:
                 connection.flush()
@@ -545,7 +545,7 @@ class Client:
             self._select(max(0.0, min(times) - now) if times else None, connection)
 
     def _select(self, timeout: float | None, connection: Connection | None) -> None:
-        if sys.platform == "win32":  # its select() wants a socket at least, and Ctrl-C does not end it
+        if sys.platform == "win32":  # select() needs at least one socket, and Ctrl-C does not interrupt it
             self._wake_socket()
             timeout = _CTRL_C_SECONDS if timeout is None else min(timeout, _CTRL_C_SECONDS)
         if connection is not None and connection.machine.closing:
@@ -567,14 +567,14 @@ class Client:
                 connection.machine.connection_failed(reason)
 
     def waker(self) -> Callable[[], None]:
-        """Return a function by which another thread makes :meth:`wait` look again; it may outlive the client."""
+        """Return a function that wakes :meth:`wait` from another thread. It may outlive the client."""
         end = self._wake_socket()
 
         def wake() -> None:
             try:
                 end.send(b"\0")
             except OSError as error:
-                # No failure if enough bytes wait to wake it, or nobody waits any more.
+                # Harmless if a wakeup is already pending, or the client is closed.
                 if not isinstance(error, BlockingIOError) and self._wake_pair:
                     raise
 
@@ -594,10 +594,10 @@ class Client:
     # connections
 
     def reach(self, timeout: float) -> None:
-        """Find out that a server is there, and hang up.
+        """Check that a server is reachable, then disconnect.
 
         Raises:
-            CallError: none is; why, was told as a warning.
+            CallError: No server is reachable. The reason has been passed to ``warn``.
         """
         self._leave(self._connect(time.monotonic() + timeout))
 
@@ -622,10 +622,10 @@ class Client:
             self.pause(deadline)
 
     def pause(self, deadline: float | None = None) -> None:
-        """Wait a moment before trying again.
+        """Back off before a retry.
 
         Raises:
-            CallError: the deadline passed.
+            CallError: The deadline passed.
         """
         moment = time.monotonic() + RETRY_SECONDS
         if deadline is not None and moment >= deadline:
@@ -640,7 +640,7 @@ class Client:
             self._connection = None
             self._next += 1
         fault = connection.machine.fault
-        if fault is not None and not connection.machine.greeted:  # it is no gRPC server, or speaks TLS
+        if fault is not None and not connection.machine.greeted:  # not a gRPC server, or it expects TLS
             self._warn_once(f"cannot reach {connection.target.text}: {fault.message}")
         connection.close()
 
@@ -652,7 +652,7 @@ class Client:
             self._warn(f'{{"level":"warn","logger":"kvctl","msg":{json_string(text)}}}')
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         if self._connection is not None:
             self._connection.flush()
             self._leave(self._connection)

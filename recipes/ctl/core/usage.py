@@ -1,4 +1,4 @@
-"""Help texts, laid out as etcdctl's: usage, commands by group, flags in columns."""
+"""Formats help in etcdctl's layout: usage, grouped commands, and flags in columns."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import BOOL, DURATION, INT, SLICE, Flag
 
 ETCDCTL_VERSION = "3.7.4"
-"""The etcdctl whose commands, texts and exit codes these are."""
+"""The etcdctl version whose commands, messages and exit codes kvctl matches."""
 
 NAME_WIDTH_MIN = 11
-"""Width of the column of commands' names, if none is longer."""
+"""Minimum width of the command name column."""
 
 _TYPES = {BOOL: "", DURATION: "duration", INT: "int", SLICE: "strings"}
 
 
 def help_text(command: Command) -> str:
-    """Return what ``--help`` prints."""
+    """Return the output of ``--help``."""
     program = command.root.name
     last = f'Use "{program} options" for a list of global command-line options (applies to all commands).\n'
     return f"{(command.long or command.short).rstrip()}\n\n{usage(command)}{last}"
 
 
 def usage(command: Command) -> str:
-    """Return how a command is called: what is printed beside an error, and the greater part of its help."""
+    """Return the usage text, which follows flag errors and makes up most of the help."""
     lines = ["Usage:"]
     if command.run:
         lines.append(f"  {command.use_line}")
@@ -53,7 +53,7 @@ def _children(command: Command) -> Iterator[str]:
 
 
 def flag_lines(flags: Iterable[Flag]) -> list[str]:
-    """Return a line a flag: names, type, what it is for, and its default unless that is nothing."""
+    """Return one line per flag: names, type, description, and the default unless it is empty."""
     rows = []
     for flag in flags:
         names = f"  -{flag.short}, --{flag.name}" if flag.short else f"      --{flag.name}"

@@ -1,1 +1,1 @@
-"""The commands that etcdctl and etcdutl have too, one module each."""
+"""The commands that are compatible with etcdctl and etcdutl, one module each."""

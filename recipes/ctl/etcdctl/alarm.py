@@ -9,14 +9,14 @@ from recipes.ctl.core.transport import CallError, Client
 
 
 def list_alarms(invocation: Invocation) -> None:
-    """Print the alarms that are raised."""
+    """Print the active alarms."""
     if invocation.words:
         raise bad_args("alarm list command accepts no arguments")
     invocation.printer().alarm(_alarm(invocation, invocation.client(), rpc_pb2.AlarmRequest()))
 
 
 def disarm(invocation: Invocation) -> None:
-    """Clear all alarms, and print those that were raised."""
+    """Disarm all alarms and print them."""
     if invocation.words:
         raise bad_args("alarm disarm command accepts no arguments")
     client = invocation.client()

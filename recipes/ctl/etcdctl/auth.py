@@ -18,7 +18,7 @@ def call(invocation: Invocation, method: str, request: Message, response_type: t
     """Call a method of the Auth service.
 
     Raises:
-        CommandError: it failed.
+        CommandError: The call failed.
     """
     try:
         return invocation.client().call(f"Auth/{method}", request, response_type, invocation.timeout)
@@ -27,7 +27,7 @@ def call(invocation: Invocation, method: str, request: Message, response_type: t
 
 
 def enable(invocation: Invocation) -> None:
-    """Turn authentication on; the root role is made and given to root first if need be."""
+    """Enable authentication. If necessary, first create the root role and grant it to root."""
     if invocation.words:
         raise bad_args("auth enable command does not accept any arguments")
     try:
@@ -43,7 +43,7 @@ def enable(invocation: Invocation) -> None:
 
 
 def disable(invocation: Invocation) -> None:
-    """Turn authentication off."""
+    """Disable authentication."""
     if invocation.words:
         raise bad_args("auth disable command does not accept any arguments")
     call(invocation, "AuthDisable", rpc_pb2.AuthDisableRequest(), rpc_pb2.AuthDisableResponse)
@@ -51,7 +51,7 @@ def disable(invocation: Invocation) -> None:
 
 
 def status(invocation: Invocation) -> None:
-    """Say whether authentication is on."""
+    """Print whether authentication is enabled."""
     if invocation.words:
         raise bad_args("auth status command does not accept any arguments")
     response = call(invocation, "AuthStatus", rpc_pb2.AuthStatusRequest(), rpc_pb2.AuthStatusResponse)

@@ -1,7 +1,7 @@
-"""``check perf`` and ``check datascale``: does a cluster bear a workload, and how much memory does data take.
+"""``check perf`` and ``check datascale``: test a cluster's throughput and memory usage.
 
-Both write keys below a prefix of their own, which has to be empty before and is emptied after. The workloads, what
-passes and the lines printed are etcdctl's; its clients are calls under way at once here, on one connection.
+Both write under a dedicated prefix, which must be empty beforehand and is cleared afterwards. Workloads, pass criteria
+and output match etcdctl's, but its clients are modelled as concurrent calls on one connection.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class Load:
     """A workload.
 
     Attributes:
-        puts: how many, a second (perf) or in all (datascale).
-        callers: how many puts are under way at once, at most.
+        puts: Puts per second (perf) or in total (datascale).
+        callers: Maximum number of puts in flight.
     """
 
     puts: int
@@ -57,7 +57,7 @@ DATASCALE = {"s": Load(10_000, 50), "m": Load(100_000, 200), "l": Load(1_000_000
 
 @dataclass(slots=True)
 class Report:
-    """How puts went."""
+    """The results of a write benchmark."""
 
     seconds: float = 0.0
     latencies: list[float] = field(default_factory=list)
@@ -79,16 +79,16 @@ async def put_all(
     seconds: float = inf,
     progress: ProgressLine | None = None,
 ) -> Report:
-    """Write keys, ``callers`` at once, and return how that went.
+    """Write keys concurrently and return the results.
 
     Args:
-        client: the cluster.
-        keys: what to write.
-        value: what all of them hold.
-        callers: how many puts are under way at once, at most.
-        rate: puts a second; 0 for as many as there can be.
-        seconds: for how long at most; ``keys`` may end before.
-        progress: is told how many were written.
+        client: The client.
+        keys: The keys to write.
+        value: The value for every key.
+        callers: Maximum number of puts in flight.
+        rate: Puts per second; 0 for no limit.
+        seconds: The time limit. ``keys`` may run out sooner.
+        progress: Receives the number of keys written.
     """
     report = Report()
     started = time.perf_counter()
@@ -142,7 +142,7 @@ async def _perf(invocation: Invocation, load: Load, seconds: float, client: Clie
 
 
 def judge(report: Report, rate: int, say: Callable[[str], None]) -> bool:
-    """Say what of a report is good and what is not, and return whether all is."""
+    """Print the verdict for each criterion, and return whether all passed."""
     slowest = max(report.latencies, default=0.0)
     deviation = statistics.pstdev(report.latencies) if report.latencies else 0.0
     throughput = int(report.puts_per_second) + 1
@@ -173,7 +173,7 @@ def _say_errors(report: Report, say: Callable[[str], None]) -> None:
 
 
 def datascale(invocation: Invocation) -> None:
-    """Fill a member with data, and tell how much memory that takes."""
+    """Fill a member with data and report the memory used."""
     load = _load(invocation, DATASCALE)
     connected(invocation, partial(_datascale, invocation, load))
 
@@ -215,10 +215,10 @@ def _keys(prefix: str, length: int, count: int) -> Iterator[str]:
 
 
 async def _measured(invocation: Invocation, client: Client, work: Callable[[], Awaitable[Report]]) -> Report:
-    """Run ``work`` on an empty prefix, and empty it again, after an interrupt too.
+    """Run ``work`` on an empty prefix, then clear the prefix, even after an interrupt.
 
     Raises:
-        CommandError: there are keys already.
+        CommandError: The prefix is not empty.
     """
     prefix = invocation.flags.text("prefix")
     if await client.range(prefix, prefix=True, limit=1):
@@ -241,10 +241,10 @@ async def _measured(invocation: Invocation, client: Client, work: Callable[[], A
 
 
 def _resident_bytes(invocation: Invocation, when: str) -> float:
-    """Return how much memory the first endpoint uses, by its metrics.
+    """Return the first endpoint's resident memory, from its metrics.
 
     Raises:
-        CommandError: they cannot be read.
+        CommandError: The metrics cannot be read.
     """
     from urllib.request import urlopen
 

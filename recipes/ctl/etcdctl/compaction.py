@@ -10,7 +10,7 @@ from recipes.ctl.core.transport import CallError
 
 
 def run(invocation: Invocation) -> None:
-    """Forget history below a revision."""
+    """Compact the history before a revision."""
     if len(invocation.words) != 1:
         raise bad_args("compaction command needs 1 argument")
     try:

@@ -1,4 +1,4 @@
-"""``completion``: shell scripts made from the tree of commands."""
+"""``completion``: generates shell completion scripts from the command tree."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SHELLS = ("bash", "zsh", "fish")
 
 
 def run(invocation: Invocation) -> None:
-    """Print the script of a shell."""
+    """Print the completion script for a shell."""
     if len(invocation.words) != 1 or invocation.words[0] not in SHELLS:
         raise bad_args("completion command needs 1 argument: bash, zsh or fish")
     root = invocation.command.parent

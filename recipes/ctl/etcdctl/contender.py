@@ -1,7 +1,7 @@
-"""What ``lock`` and ``elect`` share: a session, and a contender that waits for its turn and then holds.
+"""Shared implementation of ``lock`` and ``elect``: open a session, acquire a name and hold it.
 
-The keys are those of Go's concurrency package: ``<name>/<lease id in hex>``; whose key has the lowest create revision
-owns. So etcdctl, Go programs, kvctl and the recipes exclude each other.
+The key layout is that of Go's concurrency package: ``<name>/<lease id in hex>``, where the key with the lowest create
+revision is the owner. So etcdctl, Go programs, kvctl and the recipes exclude each other.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from recipes.locks.wait_rules import Exclusive
 LOST_TEXT = "session expired"
 
 EXIT_PROGRAM_SIGNALLED = 255
-"""As etcdctl's."""
+"""Matches etcdctl."""
 
 
 class Turn:
-    """A place in the queue of the name that is the first argument, and what is done when its turn has come.
+    """Acquires the lock or election named by the first argument, then holds it or runs a program.
 
     Args:
         invocation: The command.
-        value: The key's value; None for who runs this process, which is stored but not printed, as etcdctl prints none.
-        program: What is run; without one the key is printed and held until a signal.
-        link: The watchdog that ends the program in time; without one the program is run as etcdctl does.
+        value: The key's value. None stores the process's identity without printing it, as etcdctl prints no value.
+        program: The program to run. If empty, the key is printed and held until interrupted.
+        link: The watchdog that stops the program in time. If None, the program runs unsupervised, as in etcdctl.
     """
 
     def __init__(self, invocation: Invocation, value: bytes | None, program: list[str], link: WatchdogLink | None):
@@ -57,11 +57,11 @@ class Turn:
         self._what = "lock" if invocation.command.name == "lock" else "leadership"
 
     def take(self) -> None:
-        """Wait for the name, use it, and revoke the lease.
+        """Acquire the name, hold it or run the program, and revoke the lease.
 
         Raises:
-            CommandError: the servers refused, the name was not free or was lost, the program failed, or a signal ended
-                the waiting.
+            CommandError: A request was rejected, the name was taken or lost, the program failed, or a signal
+                interrupted the wait.
         """
         invocation = self._invocation
         try:
@@ -97,14 +97,14 @@ class Turn:
                 await session.close()
 
     async def _acquire(self, session: Session) -> tuple[Held, rpc_pb2.RangeResponse, int]:
-        """Return what is held, its key as it was read then, and the revision at which it was seen to own."""
+        """Return the held lock, its key as read on acquisition, and the revision at which ownership was observed."""
         flags, name = self._invocation.flags, self._invocation.args[0]
         deadline = asyncio.get_running_loop().time() + flags.seconds("timeout") if "timeout" in flags.given else None
         await session.open()
         value = f"{author()}:{os.getpid()}" if self._value is None else self._value
-        # etcdctl takes the empty name too, which the recipes refuse.
+        # etcdctl accepts the empty name, which the recipes reject.
         contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
-        contender.key = b"%b/%x" % (name, session.lease_id)  # scripts take the lease from it
+        contender.key = b"%b/%x" % (name, session.lease_id)  # scripts parse the lease ID from the key
         if flags.on("try"):
             if not (at_once := await contender.enter_if_free()):
                 raise await self._not_free(session.client, name)
@@ -124,7 +124,7 @@ class Turn:
     async def _not_free(self, client: Client, name: bytes) -> CommandError:
         """Return the error that names the holder."""
         first = await oldest_leased(client, name + b"/")
-        holder = "somebody else" if first is None else first.value.decode(errors="replace") or first.key
+        holder = "another client" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
     async def _hold(self, programs: Supervisor, held: Held, answer: rpc_pb2.RangeResponse) -> None:
@@ -138,13 +138,13 @@ class Turn:
         if not lost.is_set():
             return
         if not session.lost.is_set():
-            with suppress(ClientError):  # the key went with its lease
+            with suppress(ClientError):  # the key was deleted with its lease
                 await session.client.lease_ttl(session)
                 raise CommandError(EXIT_ERROR, str(held.lost_error()))
         raise CommandError(EXIT_ERROR, LOST_TEXT if self._what == "lock" else f"elect: {LOST_TEXT}")
 
     async def _run(self, programs: Supervisor, held: Held, environ: dict[str, str]) -> None:
-        """Run the program, and end with etcdctl's texts and exit codes."""
+        """Run the program, and report its result with etcdctl's messages and exit codes."""
         name = self._program[0]
         try:
             if self._link is None:
@@ -166,7 +166,7 @@ class Turn:
             raise CommandError(status, f"exit status {status}")
 
     async def _run_unwatched(self, held: Held, environ: dict[str, str]) -> tuple[int, bool]:
-        """Return the program's status, and whether it was sent SIGTERM for a loss."""
+        """Return the program's exit status, and whether it was sent SIGTERM because the lock was lost."""
         invocation, name = self._invocation, self._program[0]
         try:
             running = invocation.start_program(self._program, {**environ, TOKEN_VARIABLE: str(held.fencing_token)})
@@ -176,7 +176,7 @@ class Turn:
         async def follow() -> None:
             await held.lost.wait()
             if invocation.flags.on("keep-running"):
-                invocation.complain(f"the {self._what} was lost, so {name} runs on without it")
+                invocation.complain(f"the {self._what} was lost; {name} keeps running without it")
             else:
                 running.terminate()
 
@@ -188,7 +188,7 @@ class Turn:
 
 
 def _config(invocation: Invocation) -> ChannelConfig:
-    """Return the settings of the command's blocking client, with its token, for the client of the recipes."""
+    """Convert the blocking client's settings, including its token, for the library client."""
     client = invocation.client()
     endpoints = tuple(
         SocketFile("localhost", 0, target.secure, target.address)

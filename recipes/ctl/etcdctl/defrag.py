@@ -13,7 +13,7 @@ from recipes.ctl.etcdctl.endpoint import cluster_endpoints
 
 
 def run(invocation: Invocation) -> None:
-    """Ask each endpoint to give back the space it does not use."""
+    """Defragment each endpoint to reclaim unused space."""
     directory = invocation.flags.text("data-dir")
     if directory:
         reason = "only running members can be defragmented: omit --data-dir"

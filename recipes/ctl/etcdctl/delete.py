@@ -29,7 +29,7 @@ def run(invocation: Invocation) -> None:
 
 
 def leave_time_to_interrupt(request: rpc_pb2.DeleteRangeRequest, flags: FlagSet, warn: Callable[[str], None]) -> None:
-    """Warn of a range that is named by two keys without ``--range``, which is easily a mistake, and wait."""
+    """Warn and wait if a range is given as two keys without ``--range``, which is often a mistake."""
     if not request.range_end or flags.on("range") or flags.on("prefix") or flags.on("from-key"):
         return
     warn(
@@ -40,10 +40,10 @@ def leave_time_to_interrupt(request: rpc_pb2.DeleteRangeRequest, flags: FlagSet,
 
 
 def delete_request(args: Sequence[bytes], flags: FlagSet) -> rpc_pb2.DeleteRangeRequest:
-    """Make the request of a command line; txn uses it too.
+    """Build the request from a command line. Also used by ``txn``.
 
     Raises:
-        CommandError: arguments and flags make no request.
+        CommandError: The arguments or flags are invalid.
     """
     prefix, from_key = flags.on("prefix"), flags.on("from-key")
     if not 1 <= len(args) <= 2:

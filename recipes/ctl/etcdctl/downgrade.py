@@ -1,4 +1,4 @@
-"""``downgrade``: whether the cluster can go back to an older release."""
+"""``downgrade``: validate, enable or cancel a downgrade to an older release."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from recipes.ctl.core.transport import CallError
 
 
 def validate(invocation: Invocation) -> None:
-    """Ask whether the cluster can go back to a version."""
+    """Check whether the cluster can be downgraded to a version."""
     _downgrade(invocation, rpc_pb2.DowngradeRequest.VALIDATE, _target(invocation))
 
 
 def enable(invocation: Invocation) -> None:
-    """Have the cluster go back to a version."""
+    """Start a downgrade to a version."""
     _downgrade(invocation, rpc_pb2.DowngradeRequest.ENABLE, _target(invocation))
 
 
 def cancel(invocation: Invocation) -> None:
-    """Have the cluster stay as it is."""
+    """Cancel the downgrade."""
     _downgrade(invocation, rpc_pb2.DowngradeRequest.CANCEL, "")
 
 

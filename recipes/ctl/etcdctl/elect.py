@@ -1,4 +1,4 @@
-"""``elect``: campaigns and leads until a signal or while a program runs, or tells who leads."""
+"""``elect``: campaigns and leads until interrupted or while a program runs, or observes the leader."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def run(invocation: Invocation) -> None:
     """Campaign with a proposal, or observe."""
     listen, owner = invocation.flags.on("listen"), owner_of(invocation)
     names, program = split_program(invocation)
-    if not names or (len(names) == len(program) == 1 and owner is None):  # as etcdctl reads it
+    if not names or (len(names) == len(program) == 1 and owner is None):  # as etcdctl parses it
         if names:
-            invocation.complain(f"{program[0]!r} is taken for the proposal; to run it, give a proposal before the --")
+            invocation.complain(f"{program[0]!r} is treated as the proposal; to run it, put a proposal before --")
         names, program = invocation.words, []
     if len(names) not in (1, 2):
         raise bad_args("elect takes one election name argument and an optional proposal argument")
@@ -34,7 +34,7 @@ def run(invocation: Invocation) -> None:
     if campaigns and listen:
         raise bad_args("proposal given but -l is set")
     if len(names) == 2 and owner is not None:
-        raise bad_args("--owner stands for the proposal: give one of them")
+        raise bad_args("--owner replaces the proposal: specify only one of them")
     if campaigns:
         take_turn(invocation, invocation.args[1] if len(names) == 2 else owner, program)
         return
@@ -55,7 +55,7 @@ def _observe(invocation: Invocation, client: Client) -> None:
                     shown = leader
                     _show(invocation, header, leader)
         except CallError as error:
-            # A watch that was idle for long, and then cut, finds its revision gone.
+            # A long-idle watch may find its revision compacted when it reconnects.
             if error.message != CompactedError.message:
                 raise
 
@@ -63,7 +63,7 @@ def _observe(invocation: Invocation, client: Client) -> None:
 def _proclamations(
     client: Client, prefix: bytes, timeout: float
 ) -> Iterator[tuple[rpc_pb2.ResponseHeader, kv_pb2.KeyValue]]:
-    """Yield the key of the present or next leader, and each change of it, until it is deleted."""
+    """Yield the current or next leader's key, and each update to it, until it is deleted."""
     oldest = rpc_pb2.RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -73,7 +73,7 @@ def _proclamations(
     )
     answer = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
     header, candidates = answer.header, list(answer.kvs)
-    if candidates and not candidates[0].lease:  # data, stored below the election's name
+    if candidates and not candidates[0].lease:  # ordinary data stored under the election's prefix
         search = LeaseSearch(prefix)
         while search.pending:
             search.receive(client.call("KV/Txn", search.request(), rpc_pb2.TxnResponse, timeout))

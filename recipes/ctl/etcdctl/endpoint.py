@@ -1,4 +1,4 @@
-"""``endpoint health``, ``status`` and ``hashkv``: each endpoint is asked by itself."""
+"""``endpoint health``, ``status`` and ``hashkv``: query each endpoint separately."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from recipes.ctl.core.transport import CallError, Client, Target
 
 
 def cluster_endpoints(invocation: Invocation) -> list[str]:
-    """Return the endpoints to ask: those given, or all of the cluster with ``--cluster``.
+    """Return the endpoints to query: the configured ones, or all members' with ``--cluster``.
 
     Raises:
-        CommandError: the members cannot be read.
+        CommandError: The member list cannot be read.
     """
     if not invocation.flags.on("cluster"):
         return endpoints_of(invocation.flags)
@@ -39,7 +39,7 @@ def cluster_endpoints(invocation: Invocation) -> list[str]:
 
 
 def health(invocation: Invocation) -> None:
-    """Say which endpoints answer a linearizable read, have no alarm, and do not wait for a vote."""
+    """Report which endpoints are healthy: they serve a linearizable read, have no alarm and are not awaiting a vote."""
     invocation.printer()
     healths = [_health(invocation, make_client(invocation, [e])) for e in cluster_endpoints(invocation)]
     printer = invocation.printer()
@@ -59,7 +59,7 @@ def _health(invocation: Invocation, client: Client) -> Health:
     try:
         client.authenticate()
         started = time.perf_counter_ns()
-        with _unless_denied():  # a refusal went through consensus too
+        with _unless_denied():  # a denied read also went through consensus
             client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
         error_text = _trouble(client, invocation.timeout)
@@ -73,13 +73,13 @@ def _health(invocation: Invocation, client: Client) -> Health:
 
 
 def _trouble(client: Client, seconds: float) -> str:
-    """Return why a member that answers is not healthy; empty if it is, as far as this user may know."""
+    """Return why a responsive member is unhealthy. Empty if no problem is visible to this user."""
     with _unless_denied():
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         if alarms := client.call("Maintenance/Alarm", request, rpc_pb2.AlarmResponse, seconds).alarms:
             return "Active Alarm(s): " + "".join(f"{rpc_pb2.AlarmType.Name(member.alarm)} " for member in alarms)
     with _unless_denied():
-        # Who stops one healthy member after the other would take a second vote away.
+        # Otherwise a rolling restart that relies on this check would take down a second voter.
         answer = client.call("Maintenance/Status", rpc_pb2.StatusRequest(), rpc_pb2.StatusResponse, seconds)
         if NO_VOTE_YET in answer.errors:
             return NO_VOTE_YET
@@ -88,7 +88,7 @@ def _trouble(client: Client, seconds: float) -> str:
 
 @contextmanager
 def _unless_denied() -> Iterator[None]:
-    """Go on after a block that the user has no permission for."""
+    """Suppress permission errors in the block."""
     try:
         yield
     except CallError as error:
@@ -97,7 +97,7 @@ def _unless_denied() -> Iterator[None]:
 
 
 def status(invocation: Invocation) -> None:
-    """Print each endpoint's status, and warn of certificates that end soon."""
+    """Print each endpoint's status, and warn about certificates that expire soon."""
     client = invocation.client()
     answers = []
     failed = False
@@ -123,7 +123,7 @@ def status(invocation: Invocation) -> None:
 
 
 def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, str]:
-    """Return a server's certificate and its metrics, as far as they can be read."""
+    """Return a server's certificate and metrics, where available."""
     from recipes.client.cert_expiry import read_metrics
     from recipes.client.endpoints import Endpoint
 
@@ -141,7 +141,7 @@ def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, 
 
 
 def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, metrics: str) -> None:
-    """Say on standard error if nothing compacts the cluster's history."""
+    """Warn on standard error if the cluster's history is never compacted."""
     from recipes.inventory import space
 
     report = space.space_report(metrics)
@@ -149,13 +149,13 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
         request = rpc_pb2.RangeRequest(key=b"health", revision=revision, count_only=True, serializable=True)
         try:
             invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
-        except CallError:  # compacted; or this user cannot find out, which is no failure of the status
+        except CallError:  # compacted; or this user cannot check, which must not fail the command
             return
         invocation.complain(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
 
 
 def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
-    """Say on standard error which certificates end soon: the servers', and this client's, which no server knows of."""
+    """Warn about certificates that expire soon: the servers', and this client's, which no server tracks."""
     from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
     from recipes.client.cert_expiry import days_left
 
@@ -192,11 +192,11 @@ def hash_kv(invocation: Invocation) -> None:
 
 
 def _complain_of_differences(invocation: Invocation, answers: Sequence[tuple[str, rpc_pb2.HashKVResponse]]) -> None:
-    """Say which endpoints have another history than the first one that was hashed between the same revisions."""
+    """Report endpoints whose hash differs from the first hash of the same revision range."""
     first: dict[tuple[int, int], tuple[str, int]] = {}
     for endpoint, answer in answers:
         if not answer.hash_revision:
-            continue  # etcd 3.5 does not say it
+            continue  # etcd 3.5 does not report it
         known, value = first.setdefault((answer.compact_revision, answer.hash_revision), (endpoint, answer.hash))
         if value != answer.hash:
             invocation.complain(

@@ -43,7 +43,7 @@ def run(invocation: Invocation) -> None:
 
 
 def print_range(invocation: Invocation, response: rpc_pb2.RangeResponse) -> None:
-    """Print an answer as the flags of ``get`` say."""
+    """Print a range response according to the ``get`` flags."""
     flags = invocation.flags
     printer = invocation.printer()
     if flags.on("count-only") and printer.name != "fields":
@@ -58,10 +58,10 @@ def print_range(invocation: Invocation, response: rpc_pb2.RangeResponse) -> None
 
 
 def _streamed(client: Client, request: rpc_pb2.RangeRequest, timeout: float) -> rpc_pb2.RangeResponse:
-    """Return the answer of ``RangeStream``, its parts merged.
+    """Call ``RangeStream`` and merge its chunks into one response.
 
     Raises:
-        CallError: it failed.
+        CallError: The call failed.
     """
     deadline = time.monotonic() + timeout
     for _ in client.targets:
@@ -84,10 +84,10 @@ def _merged_parts(client: Client, request: rpc_pb2.RangeRequest, deadline: float
 
 
 def range_request(args: Sequence[bytes], flags: FlagSet) -> rpc_pb2.RangeRequest:
-    """Make the request of a command line; txn uses it too.
+    """Build the request from a command line. Also used by ``txn``.
 
     Raises:
-        CommandError: arguments and flags make no request.
+        CommandError: The arguments or flags are invalid.
     """
     prefix, from_key = flags.on("prefix"), flags.on("from-key")
     if not args:
@@ -125,10 +125,10 @@ def range_request(args: Sequence[bytes], flags: FlagSet) -> rpc_pb2.RangeRequest
 
 
 def _revisions(flags: FlagSet, kind: str) -> tuple[int, int]:
-    """Return the bounds of one kind of revision, 0 for none.
+    """Return the minimum and maximum for one kind of revision; 0 means unbounded.
 
     Raises:
-        CommandError: nothing can be between them.
+        CommandError: The minimum exceeds the maximum.
     """
     low, high = (max(0, flags.number(f"{end}-{kind}-rev")) for end in ("min", "max"))
     if high and low > high:

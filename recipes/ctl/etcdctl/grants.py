@@ -1,4 +1,4 @@
-"""``role grant-recipe``: the permissions that a program needs for a recipe, by the recipe's name."""
+"""``role grant-recipe``: grants the permissions that a named recipe needs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from recipes.ctl.etcdctl.auth import call
 
 
 def grant_recipe(invocation: Invocation) -> None:
-    """Let a role do what a recipe needs."""
+    """Grant a role the permissions for a recipe."""
     if len(invocation.words) != 3:
         raise bad_args("role grant-recipe command requires role name, recipe and name as its argument")
     from recipes.inventory.permissions import permissions

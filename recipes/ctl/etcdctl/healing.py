@@ -1,4 +1,4 @@
-"""What self-healing clusters add to etcdctl's commands: ``cluster resize``, and roles and news in ``member list``."""
+"""Extensions for self-healing clusters: ``cluster resize``, and roles and pending actions in ``member list``."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from recipes.ctl.core.printers.table import TablePrinter
 from recipes.ctl.core.transport import CallError
 
 AFTERWORD_SECONDS = 0.5
-"""How long to ask for the reason after a call has failed."""
+"""Timeout for fetching the cluster's report after a failed call."""
 
 
 def resize(invocation: Invocation) -> None:
-    """Set how many members vote, and print what the cluster needs for that."""
+    """Set the number of voters, and print what the cluster is waiting for."""
     words = invocation.words
     if len(words) != 1 or not words[0].isdecimal() or len(words[0]) > 3:
         raise bad_args("cluster resize needs the number of voters, such as 3 or 5")
@@ -27,7 +27,7 @@ def resize(invocation: Invocation) -> None:
     except CallError as error:
         if error.code == Code.UNIMPLEMENTED:
             raise CommandError(
-                EXIT_ERROR, "this cluster does not heal itself; use 'member add' and 'member remove'"
+                EXIT_ERROR, "this cluster is not self-healing; use 'member add' and 'member remove'"
             ) from None
         raise CommandError(EXIT_ERROR, error.message) from None
     invocation.line(f"Cluster size set to {report.size}")
@@ -35,7 +35,7 @@ def resize(invocation: Invocation) -> None:
 
 
 def fetch_report(invocation: Invocation, seconds: float) -> ReportResponse:
-    """Return how the cluster is; an empty report from genuine etcd, and from any server that gives none."""
+    """Return the cluster's self-healing report. It is empty for etcd and any other server that provides none."""
     try:
         return invocation.client().call("/kvserverpb.Healing/Report", ReportRequest(), ReportResponse, seconds)
     except CallError:
@@ -43,7 +43,7 @@ def fetch_report(invocation: Invocation, seconds: float) -> ReportResponse:
 
 
 def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) -> None:
-    """Print the members; the formats for people get a column for the role if the cluster heals itself."""
+    """Print the members. For a self-healing cluster, the human-readable formats add a role column."""
     printer = invocation.printer()
     report = fetch_report(invocation, invocation.timeout) if printer.name in ("simple", "table") else ReportResponse()
     if not report.size:
@@ -59,7 +59,7 @@ def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) 
 
 
 def print_waiting(invocation: Invocation, report: ReportResponse) -> None:
-    """Print what the cluster waits for, on standard error: scripts expect one line a member."""
+    """Print what the cluster is waiting for. Uses standard error, because scripts expect one line per member."""
     for reason in report.waiting:
         invocation.complain(f"Waiting: {readable(reason)}")
 

@@ -17,7 +17,7 @@ NOT_FOUND_TEXT = "etcdserver: requested lease not found"
 
 
 def grant(invocation: Invocation) -> None:
-    """Make a lease."""
+    """Grant a lease."""
     if len(invocation.words) != 1:
         raise bad_args("lease grant command needs TTL argument")
     try:
@@ -35,7 +35,7 @@ def grant(invocation: Invocation) -> None:
 
 
 def revoke(invocation: Invocation) -> None:
-    """End a lease."""
+    """Revoke a lease."""
     if len(invocation.words) != 1:
         raise bad_args("lease revoke command needs 1 argument")
     lease_id = _lease_id(invocation.words[0])
@@ -79,7 +79,7 @@ def list_leases(invocation: Invocation) -> None:
 
 
 def keep_alive(invocation: Invocation) -> None:
-    """Renew a lease, once or until it is gone."""
+    """Renew a lease, once or until it expires or is revoked."""
     if len(invocation.words) != 1:
         raise bad_args("lease keep-alive command needs lease ID as argument")
     lease_id = _lease_id(invocation.words[0])
@@ -106,15 +106,15 @@ def _is_output_stalled(invocation: Invocation) -> bool:
         return False
     try:
         return not select.select([], [invocation.stdout], [], 0)[1]
-    except io.UnsupportedOperation:  # a stream in memory
+    except io.UnsupportedOperation:  # an in-memory stream
         return False
 
 
 def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.LeaseKeepAliveResponse:
-    """Renew a lease once, on a stream of its own, however often it takes until the deadline.
+    """Renew a lease once on a dedicated stream, retrying until the deadline.
 
     Raises:
-        CommandError: the server refuses.
+        CommandError: The server rejected the renewal.
     """
     try:
         while (message := _try_renewal(client, lease_id, deadline)) is None:
@@ -125,7 +125,7 @@ def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.Leas
 
 
 def _try_renewal(client: Client, lease_id: int, deadline: float | None) -> bytes | None:
-    """Return the answer to one renewal, None if it is worth trying again."""
+    """Attempt one renewal. Return the response, or None on a retryable error."""
     stream = client.stream("Lease/LeaseKeepAlive", deadline)
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
     try:

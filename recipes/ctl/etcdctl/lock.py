@@ -1,4 +1,4 @@
-"""``lock``: holds a named lock until a signal, or while a program runs."""
+"""``lock``: holds a named lock until interrupted, or while a program runs."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from recipes.ctl.process.system import WatchdogLink
 
 
 def run(invocation: Invocation) -> None:
-    """Take the lock, then run the program or wait."""
+    """Acquire the lock, then run the program or wait."""
     flags, program = invocation.flags, invocation.words[1:]
     if not invocation.words:
         raise bad_args("lock takes a lock name argument and an optional command to execute")
     if "stop-on-loss" in flags.given and not flags.on("stop-on-loss"):
         flags.set("keep-running", "true")
     if flags.on("stop-on-loss") and flags.on("keep-running"):
-        raise bad_args("--stop-on-loss and --keep-running contradict each other: give one, or none")
+        raise bad_args("--stop-on-loss and --keep-running are mutually exclusive")
     take_turn(invocation, owner_of(invocation), program, watched=not flags.on("stop-on-loss"))
 
 
 def owner_of(invocation: Invocation) -> bytes | None:
-    """Return ``--owner``, None if it is not given."""
+    """Return ``--owner``, or None if it is not set."""
     return raw(invocation.flags.text("owner")) if "owner" in invocation.flags.given else None
 
 
 def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *, watched: bool = True) -> None:
-    """Wait for the name that is the first argument, and use it."""
+    """Acquire the name in the first argument, then hold it or run the program."""
     flags = invocation.flags
     if flags.on("try") and "timeout" in flags.given:
-        raise bad_args("--try does not wait, and --timeout says how long to wait: give one")
+        raise bad_args("--try and --timeout are mutually exclusive: --try does not wait")
     for flag in ("timeout", "kill-after"):
-        seconds_of(invocation, flag)  # refused before the waiting
+        seconds_of(invocation, flag)  # validate before waiting
     if stop_signal_of(invocation) and (not watched or flags.on("keep-running")):
-        raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: give only one of them")
+        raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: use only one of them")
     with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
         from recipes.ctl.etcdctl.contender import Turn  # loads while the watchdog starts
 

@@ -1,10 +1,10 @@
-"""``make-mirror``: copies keys to another cluster, and then follows their changes.
+"""``make-mirror``: copies keys to another cluster, then replicates their changes.
 
-The keys are read at one revision, and followed from the next one on, so none is missed between the two. Changes are
-written in the source's order, several revisions in one txn where no key occurs twice. A side that is away or busy is
-waited for. A write whose answer was lost is sent again: nobody else writes what is mirrored.
+The keys are read at one revision and watched from the next, so no change is missed. Changes are written in source
+order, batching revisions into one txn as long as no key repeats. Calls to an unreachable or overloaded cluster are
+retried. So is a write whose response was lost, which is safe because the mirror is the only writer of its keys.
 
-The copies have no leases, and other keys of the destination are left alone.
+Leases are not copied, and other keys in the destination are not modified.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ from recipes.errors import (
 )
 
 TOTAL_SECONDS = 30.0
-"""How often the number of writes so far is printed, as by etcdctl."""
+"""Interval for printing the total number of writes, as in etcdctl."""
 
 GATHER_SECONDS = 0.002
-"""How long a change waits for others to go along with."""
+"""How long to wait for more changes to batch."""
 
 TXN_BYTES_MAX = 1 << 20
-"""Of one txn: servers take 1.5 MiB unless told otherwise."""
+"""Maximum size of one txn. Servers accept 1.5 MiB by default."""
 
 FRAMING_BYTES = 16
-"""What the protocol adds to the key and the value of an operation, at most."""
+"""Maximum protocol overhead per operation, beyond its key and value."""
 
 PAGE_KEYS = 500
-"""Keys read at once."""
+"""Keys read per page."""
 
 Operation = Put | Delete
 logger = logging.getLogger(__name__)
@@ -89,25 +89,25 @@ async def _mirror(invocation: Invocation, source: Client) -> None:
         try:
             await mirror.run(flags.number("rev"))
         except StoreReplacedError:
-            raise CommandError(EXIT_ERROR, "the source has another store than before: begin without --rev") from None
+            raise CommandError(EXIT_ERROR, "the source's store was replaced: restart without --rev") from None
         except CompactedError as error:
-            raise CommandError(EXIT_ERROR, f"{error}; begin again without --rev") from None
+            raise CommandError(EXIT_ERROR, f"{error}; restart without --rev") from None
         finally:
             printing.cancel()
             mirror.say_where()
 
 
 class Mirror:
-    """One mirror.
+    """Replicates keys from one cluster to another.
 
     Args:
-        invocation: the command.
-        source: where the keys are read.
-        destination: where they are written.
+        invocation: The command.
+        source: The cluster to read from.
+        destination: The cluster to write to.
 
     Attributes:
-        total: writes and deletions so far.
-        revision: the source's, up to which everything was written; 0 while the first copy is under way.
+        total: The number of puts and deletes so far.
+        revision: The last source revision that is fully replicated; 0 during the initial copy.
     """
 
     def __init__(self, invocation: Invocation, source: Client, destination: Client) -> None:
@@ -126,11 +126,11 @@ class Mirror:
         self.revision = 0
 
     async def run(self, start_revision: int) -> None:
-        """Copy everything, unless there is a revision to go on from; then follow.
+        """Copy all keys, unless resuming from a revision, then replicate changes.
 
         Raises:
-            CompactedError: history that is needed is gone.
-            ClientError: a server refused something.
+            CompactedError: The required history has been compacted.
+            ClientError: A server rejected a request.
         """
         revision = start_revision - 1
         if revision <= 0:
@@ -141,7 +141,7 @@ class Mirror:
                 await self._follow(events)
 
     async def _copy(self) -> int:
-        """Write all keys as they are now; return the revision."""
+        """Copy the current keys and return their revision."""
         request = rpc_pb2.RangeRequest(
             key=self._prefix or EVERY_KEY, range_end=prefix_end(self._prefix), limit=PAGE_KEYS
         )
@@ -159,7 +159,7 @@ class Mirror:
         return request.revision
 
     async def _follow(self, events: Watcher) -> None:
-        """Write the next changes: those of one revision, and those after it that have arrived and fit in."""
+        """Write the next revision's changes, batched with later revisions that have arrived and fit."""
         event: WatchEvent | None = await events.next()
         operations: dict[bytes, Operation] = {}
         while event is not None:
@@ -209,16 +209,16 @@ class Mirror:
         self.total += len(operations)
         if self._progress.is_due():
             rate = self.total / (time.monotonic() - self._started)
-            self._progress.tell(f"{self.total} writes, {rate:.0f} a second")
+            self._progress.tell(f"{self.total} writes, {rate:.0f} per second")
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Call until a server takes the call; say once that none does."""
+        """Retry a call on transient errors, printing one warning per outage."""
         retry = Retry(logger, "make-mirror")
         while True:
             try:
                 answer = await call()
             except ClientError as error:
-                if not is_transient(error) or error.message == NoSpaceError.message:  # the mirror does not fit
+                if not is_transient(error) or error.message == NoSpaceError.message:  # the destination is full
                     raise
                 if not self._is_waiting:
                     self._is_waiting = True
@@ -229,17 +229,16 @@ class Mirror:
                 return answer
 
     async def print_totals(self) -> None:
-        """Print the number of writes so far, again and again, as etcdctl does."""
+        """Periodically print the total number of writes, as etcdctl does."""
         while True:
             await asyncio.sleep(TOTAL_SECONDS)
             self._invocation.line(str(self.total))
             self._invocation.stdout.flush()
 
     def say_where(self) -> None:
-        """Say how to go on after an interruption."""
+        """Print how to resume after an interruption."""
         self._progress.end()
         if self.revision:
             self._invocation.complain(
-                f"mirrored {self.total} writes, up to revision {self.revision}; to go on from there: "
-                f"--rev={self.revision + 1}"
+                f"mirrored {self.total} writes, up to revision {self.revision}; resume with --rev={self.revision + 1}"
             )

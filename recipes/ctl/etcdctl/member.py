@@ -87,7 +87,7 @@ def update(invocation: Invocation) -> None:
 
 
 def promote(invocation: Invocation) -> None:
-    """Make a learner a voting member."""
+    """Promote a learner to a voting member."""
     member_id = _member_id(invocation)
     request = rpc_pb2.MemberPromoteRequest(ID=member_id)
     response = _call(invocation, "MemberPromote", request, rpc_pb2.MemberPromoteResponse)

@@ -10,7 +10,7 @@ from recipes.ctl.core.transport import CallError
 
 
 def run(invocation: Invocation) -> None:
-    """Find the leader among the endpoints, and have it hand over."""
+    """Find the leader among the endpoints and transfer its leadership."""
     if len(invocation.words) != 1:
         raise bad_args("move-leader command needs 1 argument")
     try:

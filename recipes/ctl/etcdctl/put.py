@@ -35,10 +35,10 @@ def _stdin_value(invocation: Invocation) -> bytes:
 
 
 def put_request(args: Sequence[bytes], flags: FlagSet, read_value: Callable[[], bytes] = bytes) -> rpc_pb2.PutRequest:
-    """Make the request of a command line; txn uses it too.
+    """Build the request from a command line. Also used by ``txn``.
 
     Raises:
-        CommandError: arguments and flags make no request.
+        CommandError: The arguments or flags are invalid.
     """
     ignore_value = flags.on("ignore-value")
     if not args:

@@ -11,7 +11,7 @@ from recipes.ctl.etcdctl.auth import call
 
 
 def add(invocation: Invocation) -> None:
-    """Make a role."""
+    """Create a role."""
     name = _name(invocation, "add")
     response = call(invocation, "RoleAdd", rpc_pb2.AuthRoleAddRequest(name=name), rpc_pb2.AuthRoleAddResponse)
     invocation.printer().role_add(name, response)
@@ -41,7 +41,7 @@ def list_roles(invocation: Invocation) -> None:
 
 
 def grant_permission(invocation: Invocation) -> None:
-    """Let a role read or write keys."""
+    """Grant a role read or write access to keys."""
     if len(invocation.words) < 3:
         raise bad_args("role grant command requires role name, permission type, and key [endkey] as its argument")
     role, kind = invocation.words[:2]
@@ -56,7 +56,7 @@ def grant_permission(invocation: Invocation) -> None:
 
 
 def revoke_permission(invocation: Invocation) -> None:
-    """Take a permission from a role."""
+    """Revoke a permission from a role."""
     if len(invocation.words) < 2:
         raise bad_args("role revoke-permission command requires role name and key [endkey] as its argument")
     role = invocation.words[0]
@@ -67,10 +67,10 @@ def revoke_permission(invocation: Invocation) -> None:
 
 
 def permission_range(args: list[bytes], flags: FlagSet) -> tuple[bytes, bytes]:
-    """Return the range of a permission.
+    """Return the key range of a permission.
 
     Raises:
-        CommandError: arguments and flags contradict each other.
+        CommandError: The arguments and flags conflict.
     """
     prefix, from_key = flags.on("prefix"), flags.on("from-key")
     if len(args) == 1:

@@ -1,4 +1,4 @@
-"""``snapshot save``: a copy of one member's data in a file."""
+"""``snapshot save``: saves one member's data to a file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from recipes.ctl.core.transport import CallError, Client
 
 
 def save(invocation: Invocation) -> None:
-    """Save the snapshot of the only endpoint, or of the best of several."""
+    """Save a snapshot from the only endpoint, or from the best of several."""
     if len(invocation.words) != 1:
         raise bad_args("snapshot save expects one argument <filename>")
     path = invocation.words[0]
@@ -31,10 +31,10 @@ def save(invocation: Invocation) -> None:
 
 
 def _choose(invocation: Invocation, client: Client) -> str:
-    """Return the first endpoint that has all acknowledged writes; if none can show that, the one that is furthest.
+    """Return the first endpoint that provably has all acknowledged writes, or else the one with the highest revision.
 
     Raises:
-        CommandError: none answers.
+        CommandError: No endpoint responds.
     """
     revisions: dict[str, int] = {}
     patience = invocation.flags.seconds("dial-timeout")
@@ -53,20 +53,20 @@ def _choose(invocation: Invocation, client: Client) -> str:
                 one.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
                 return endpoint
             except CallError as error:
-                if error.code == Code.PERMISSION_DENIED:  # every member would say so
+                if error.code == Code.PERMISSION_DENIED:  # every member would deny it
                     raise CommandError(EXIT_INTERRUPTED, str(error)) from None
                 invocation.complain(f"{endpoint} is unhealthy: {error.message}")
     if not revisions:
-        raise CommandError(EXIT_INTERRUPTED, "none of the endpoints can give a snapshot")
-    invocation.complain("no endpoint is healthy: the snapshot may lack the last writes")
+        raise CommandError(EXIT_INTERRUPTED, "no endpoint can provide a snapshot")
+    invocation.complain("no endpoint is healthy: the snapshot may be missing the latest writes")
     return max(revisions, key=revisions.__getitem__)
 
 
 def _save(invocation: Invocation, client: Client, path: str) -> None:
-    """Write the snapshot beside its final place, sync it, and rename it."""
+    """Write the snapshot to a temporary file, fsync it, and rename it into place."""
     part = f"{path}.part"
     try:
-        # Readable by its owner alone: it holds everything.
+        # Readable only by the owner: it contains all data.
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     except OSError as error:
         reason = f"open {part}: {(error.strerror or str(error)).lower()}"
@@ -91,13 +91,13 @@ def _save(invocation: Invocation, client: Client, path: str) -> None:
 
 
 def _receive(client: Client, file: BinaryIO, progress: ProgressLine) -> str:
-    """Write a snapshot as it comes, with the digest at its end; return its storage version.
+    """Stream a snapshot, including its trailing digest, to a file. Return its storage version.
 
     Raises:
-        CallError: it did not come, or not whole.
-        OSError: it cannot be written.
+        CallError: The transfer failed or was incomplete.
+        OSError: The file cannot be written.
     """
-    # The last member that is left has no leader, and is the one to save.
+    # A sole surviving member has no leader, and is exactly the one to back up.
     stream = client.stream("Maintenance/Snapshot", needs_leader=False)
     stream.send(rpc_pb2.SnapshotRequest())
     stream.end_sending()
@@ -115,7 +115,5 @@ def _receive(client: Client, file: BinaryIO, progress: ProgressLine) -> str:
         tail = held[-digest.digest_size :]
         progress(size, size + piece.remaining_bytes)
     if tail != digest.digest():
-        raise CallError(
-            Code.DATA_LOSS, f"the snapshot was damaged on its way: the checksum after {size} bytes is wrong"
-        )
+        raise CallError(Code.DATA_LOSS, f"the snapshot was corrupted in transit: checksum mismatch after {size} bytes")
     return version

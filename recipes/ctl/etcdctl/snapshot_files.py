@@ -1,6 +1,6 @@
-"""``snapshot status``, ``restore`` and ``hashkv`` as in ``etcdutl``, and ``get``: for files of kvserver and of etcd.
+"""Offline commands for kvserver and etcd snapshots: ``etcdutl``'s ``status``, ``restore`` and ``hashkv``, plus ``get``.
 
-They need no server. This is the one module of kvctl that knows the server's files.
+They need no server. This is the only kvctl module that depends on the server's file formats.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 def status(invocation: Invocation) -> None:
-    """Check a file, and print what it holds."""
+    """Verify a snapshot file and print its status."""
     progress = ProgressLine(invocation, "checked")
     found = _read(invocation, _only_file(invocation, "status"), lambda contents: contents.status(progress))
     progress.end()
@@ -40,7 +40,7 @@ def status(invocation: Invocation) -> None:
 
 
 def hash_kv(invocation: Invocation) -> None:
-    """Print the hash of a file's history, which servers with the same history have too."""
+    """Print the hash of a file's history. It matches that of servers with the same history."""
 
     def hashed(contents: Contents) -> FileHash:
         value, compact_revision, revision = _store_of(invocation, contents).hash_kv(invocation.flags.number("rev"))
@@ -50,7 +50,7 @@ def hash_kv(invocation: Invocation) -> None:
 
 
 def get(invocation: Invocation) -> None:
-    """Print a key or a range of a file, as ``get`` prints those of a server."""
+    """Print a key or range from a snapshot file, in the format of ``get``."""
     if len(invocation.words) not in (2, 3):
         raise bad_args("snapshot get needs a file, a key, and an optional range_end")
     request = range_request(invocation.args[1:], invocation.flags)
@@ -58,10 +58,10 @@ def get(invocation: Invocation) -> None:
 
 
 def keys_in(invocation: Invocation, path: str, prefix: bytes, revision: int = 0) -> tuple[dict[bytes, KeyValue], int]:
-    """Return the keys below a prefix in a file, and the revision as of which: the file's last, unless given.
+    """Return a file's keys under a prefix, and the revision read. Defaults to the file's latest revision.
 
     Raises:
-        CommandError: the file cannot be read, is damaged, or does not have that revision.
+        CommandError: The file is unreadable or corrupt, or does not contain the revision.
     """
     key, end = resolve(prefix, None, prefix=True, from_key=False)
     response = _range(invocation, path, RangeRequest(key=key, range_end=end, revision=revision))
@@ -79,7 +79,7 @@ def _range(invocation: Invocation, path: str, request: RangeRequest) -> RangeRes
             raise CommandError(EXIT_ERROR, f"{path} has the revisions {first} to {last}, not {request.revision}")
         store = _store_of(invocation, contents, thorough=not contents.database.has_digest)
         if not contents.database.has_digest:
-            invocation.complain(f"{path} has no checksum: damage inside a value would not be noticed")
+            invocation.complain(f"{path} has no checksum: corruption inside a value cannot be detected")
         return RangeResponse.FromString(whole(apply_range(store, request, header)))
 
     return _read(invocation, path, read)
@@ -114,7 +114,7 @@ def _only_file(invocation: Invocation, command: str) -> str:
 
 
 def restore(invocation: Invocation) -> None:
-    """Make a member's data directory from a file."""
+    """Create a member's data directory from a snapshot file."""
     path = _only_file(invocation, "restore")
     flags = invocation.flags
     raise_by = flags.number("bump-revision")

@@ -95,10 +95,10 @@ class _Script:
 
 
 def parse_compare(line: bytes) -> rpc_pb2.Compare:
-    """Make the comparison that a line says.
+    """Parse a comparison.
 
     Raises:
-        CommandError: it says none.
+        CommandError: The line is not a valid comparison.
     """
     text = line.decode("utf-8", "surrogateescape")
     head, parenthesis, rest = line.partition(b"(")
@@ -139,12 +139,12 @@ def parse_compare(line: bytes) -> rpc_pb2.Compare:
 
 
 def parse_operation(line: bytes, warn: Callable[[str], None]) -> rpc_pb2.RequestOp:
-    """Make the operation that a line says: a ``get``, ``put`` or ``del`` with the flags of these commands.
+    """Parse an operation: a ``get``, ``put`` or ``del`` with that command's flags.
 
-    A ``put`` needs its value in the line: standard input holds the txn itself.
+    A ``put`` must include its value, because standard input carries the txn itself.
 
     Raises:
-        CommandError: it says none.
+        CommandError: The line is not a valid operation.
     """
     text = line.decode("utf-8", "surrogateescape")
     words = split_words(line)

@@ -11,7 +11,7 @@ from recipes.ctl.etcdctl.auth import call
 
 
 def add(invocation: Invocation) -> None:
-    """Make a user."""
+    """Create a user."""
     flags = invocation.flags
     if len(invocation.words) != 1:
         raise bad_args("user add command requires user name as its argument")
@@ -68,7 +68,7 @@ def list_users(invocation: Invocation) -> None:
 
 
 def change_password(invocation: Invocation) -> None:
-    """Give a user another password."""
+    """Change a user's password."""
     if len(invocation.words) != 1:
         raise bad_args("user passwd command requires user name as its argument")
     name = invocation.words[0]
@@ -78,7 +78,7 @@ def change_password(invocation: Invocation) -> None:
 
 
 def grant_role(invocation: Invocation) -> None:
-    """Give a user a role."""
+    """Grant a role to a user."""
     if len(invocation.words) != 2:
         raise bad_args("user grant command requires user name and role name as its argument")
     user, role = invocation.words
@@ -88,7 +88,7 @@ def grant_role(invocation: Invocation) -> None:
 
 
 def revoke_role(invocation: Invocation) -> None:
-    """Take a role from a user."""
+    """Revoke a role from a user."""
     if len(invocation.words) != 2:
         raise bad_args("user revoke-role requires user name and role name as its argument")
     user, role = invocation.words

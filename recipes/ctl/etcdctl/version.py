@@ -1,4 +1,4 @@
-"""``version``: the two lines that tools parse, naming the etcdctl this follows, and our own."""
+"""``version``: prints the compatible etcdctl and API versions, which tools parse, then kvctl's own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``watch``: prints events as they come, runs a program for each, or takes its orders from standard input."""
+"""``watch``: prints events, optionally runs a program for each, or reads watch commands from standard input."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ _BAD_NUMBER = "bad number of arguments"
 
 
 class Order(NamedTuple):
-    """What to watch, and the program to run for each event."""
+    """A watch request, and the program to run for each event."""
 
     request: rpc_pb2.WatchCreateRequest
     program: list[str]
 
 
 def run(invocation: Invocation) -> None:
-    """Watch."""
+    """Watch a key or a range."""
     key, end = _environment(invocation, "WATCH_KEY"), _environment(invocation, "WATCH_RANGE_END")
     if not key and end:
         raise bad_args(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quote(end)}")
@@ -84,16 +84,16 @@ def _after_name(arguments: list[str]) -> list[str]:
 def split_program(
     whole: list[str], words: list[str], environment: list[str], *, interactive: bool
 ) -> tuple[list[str], list[str]]:
-    """Part the key and the end of the range from the program that follows ``--``.
+    """Split the key and range end from the program that follows ``--``.
 
     Args:
-        whole: Everything after ``watch``, flags too.
-        words: The same without flags and without ``--``.
-        environment: Key and end from the environment; arguments may then name only a program.
-        interactive: Whether this is a line of standard input.
+        whole: All arguments after ``watch``, including flags.
+        words: The same without flags and ``--``.
+        environment: The key and range end from the environment. If set, the arguments may only name a program.
+        interactive: Whether the arguments come from standard input.
 
     Raises:
-        CommandError: too few or too many arguments.
+        CommandError: There are too few or too many arguments.
     """
     separator = whole.index("--") if "--" in whole else -1
     program = whole[separator + 1 :] if separator >= 0 else []
@@ -108,10 +108,10 @@ def split_program(
 
 
 def watch_request(words: list[str], flags: FlagSet) -> rpc_pb2.WatchCreateRequest:
-    """Make the request of a command line.
+    """Build the request from a command line.
 
     Raises:
-        ValueError: arguments and flags make no request.
+        ValueError: The arguments or flags are invalid.
     """
     if not words:
         raise ValueError(_BAD_NUMBER)
@@ -133,7 +133,7 @@ def watch_request(words: list[str], flags: FlagSet) -> rpc_pb2.WatchCreateReques
 
 
 def _print(invocation: Invocation, watch: Watch, program: list[str]) -> None:
-    """Print what a watch told, and run the program for each event."""
+    """Print a watch's pending responses, and run the program for each event."""
     while watch.responses:
         response = watch.responses.popleft()
         if response.canceled:
@@ -168,10 +168,10 @@ def _run_program(invocation: Invocation, program: list[str], revision: int, even
 
 
 class _Input:
-    """Lines of standard input, read on a thread of their own.
+    """Reads lines from standard input in a background thread.
 
     Args:
-        invocation: Whose input.
+        invocation: Provides the input stream.
         wake: Called after each line.
     """
 
@@ -227,10 +227,10 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
 
 
 def _read_order(invocation: Invocation, watcher: ResumingWatches, line: bytes, environment: list[str]) -> Order | None:
-    """Return the watch that a line asks for; do what else it says.
+    """Parse an interactive command. Return the watch to create, or execute any other command.
 
     Raises:
-        CommandError: the line's flags or arguments are wrong, which ends the command.
+        CommandError: The line's flags or arguments are invalid, which aborts the command.
     """
     text = line.decode("utf-8", "surrogateescape")
     words = [word.decode("utf-8", "surrogateescape") for word in split_words(line)]

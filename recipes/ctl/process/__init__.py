@@ -1,10 +1,10 @@
-"""Running other people's programs, and ending them in time. ::
+"""Process supervision: runs external programs and stops them before their lease expires. ::
 
-    kvctl (supervisor) <-- messages --> watchdog --> each program, in a process group of its own
+    kvctl (supervisor) <-- messages --> watchdog --> each program, in its own process group
 
-The watchdog is a small process that starts the programs and knows the deadline of each one's lease. So no program runs
-unwatched even for a moment, and it ends in time although kvctl is cut off, paused or killed.
+The watchdog is a small process that starts the programs and tracks their lease deadlines. A program therefore never
+runs unsupervised, and is stopped in time even if kvctl is partitioned, paused or killed.
 
-Commands use ``supervisor`` and ``child``. What depends on the operating system is in ``system`` (processes) and
-``job_control`` (kvctl's own signals, and its terminal).
+Commands use ``supervisor`` and ``child``. Platform-specific code is in ``system`` (processes) and ``job_control``
+(kvctl's own signals and terminal).
 """

@@ -1,4 +1,4 @@
-"""A program that was started, as kvctl sees it, and how it ended."""
+"""kvctl's handle on a child program, and the program's exit status."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ EXIT_KVCTL_FAILED = 125
 EXIT_NOT_EXECUTABLE = 126
 EXIT_NOT_FOUND = 127
 EXIT_BY_SIGNAL = 128
-"""The number of the signal is added, as in a shell."""
+"""Base exit code for death by signal. The signal number is added, as in a shell."""
 
 EXTENSIONS_PER_TTL = 20
-"""How often the watchdog is told the lease's deadline."""
+"""How many times per TTL the lease deadline is sent to the watchdog."""
 
 DOUBT_POLL_SECONDS = 0.1
-"""How often a program that waits for a renewal looks whether one has come."""
+"""Poll interval while a program's start waits for a lease renewal."""
 
 
 class ProgramStartError(CommandError):
-    """A program could not be started; the exit code is that of a shell.
+    """A program could not be started. The exit code follows shell conventions.
 
     Attributes:
-        reason: What the system said.
+        reason: The operating system's error message.
     """
 
     def __init__(self, program: str, number: int) -> None:
@@ -43,20 +43,20 @@ class ProgramStartError(CommandError):
         code = EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
         hint = ""
         if number == errno.ENOEXEC or (number == errno.ENOENT and os.sep in program and os.path.isfile(program)):
-            hint = "; a script begins with a line such as #!/bin/sh, without BOM or CR"
+            hint = "; a script must start with a line such as #!/bin/sh, without BOM or CR"
         elif number == errno.ENOENT and " " in program:
-            hint = "; no shell is used: give each argument by itself, or use sh -c"
+            hint = "; no shell is used: pass each argument separately, or use sh -c"
         super().__init__(code, f"cannot start {program!r}: {self.reason}{hint}")
 
 
 class ProgramExit(NamedTuple):
-    """How a program ended. One that was lost or stopped before its start counts as ended by SIGTERM.
+    """How a program exited. A program lost or stopped before it started counts as killed by SIGTERM.
 
     Attributes:
-        status: Its exit status, negative for a signal.
-        lost: Whether what it held was lost or in doubt while it ran: its work is not done then, whatever the status.
-        stopped: Whether kvctl asked it to end.
-        tail: The end of its output, if that was asked for.
+        status: The exit status, negative for a signal.
+        lost: Whether its lock or claim was lost or in doubt while it ran. If so, its work does not count as done.
+        stopped: Whether kvctl asked it to stop.
+        tail: The end of its output, if requested.
     """
 
     status: int
@@ -70,24 +70,24 @@ class ProgramExit(NamedTuple):
         return self.status if self.status >= 0 else EXIT_BY_SIGNAL - self.status
 
     def pass_on(self) -> None:
-        """End the command as the program ended; return if that was a success."""
+        """Propagate the program's exit status to the command. Returns only on success."""
         if self.status == -signal.SIGINT:
-            raise KeyboardInterrupt  # kvctl dies of the signal too, and so a calling script ends
+            raise KeyboardInterrupt  # kvctl re-raises the signal, so that a calling script stops too
         if self.status:
             raise CommandError(self.code, None)
 
 
 class Child:
-    """A program and its descendants; made by ``Supervisor.start``.
+    """A program and its descendants. Created by ``Supervisor.start``.
 
     Attributes:
-        pid: Its process id; 0 if it has not begun.
-        stopped: Whether it was asked to end.
-        stop_signal: Replaces the stop signal that it was started with, unless 0.
-        quiet: Whether it is a helper of kvctl, for which signals are not meant.
-        interactive: Whether a terminal is its input and output.
-        begun: Set when the start is over, well or not.
-        gone: Set when all its processes have ended.
+        pid: The process ID, or 0 if it has not started.
+        stopped: Whether it was asked to stop.
+        stop_signal: If nonzero, overrides the stop signal that it was started with.
+        quiet: Whether it is a helper process, to which signals are not forwarded.
+        interactive: Whether its input and output are a terminal.
+        begun: Set once it has started or failed to start.
+        gone: Set once all its processes have exited.
     """
 
     def __init__(
@@ -118,10 +118,10 @@ class Child:
             self._send(("signal", self._number, int(number), to_group))
 
     async def wait(self) -> ProgramExit:
-        """Return how it ended, when all its processes have. Cancelling leaves it running.
+        """Wait for all its processes to exit and return the result. Cancellation leaves the program running.
 
         Raises:
-            CommandError: the watchdog died.
+            CommandError: The watchdog died.
         """
         await self.gone.wait()
         await self._output.drained()
@@ -130,7 +130,7 @@ class Child:
         return ProgramExit(self._result, self._lost, self.stopped, self._output.tail)
 
     async def close(self) -> None:
-        """Stop it, and wait despite cancellations until it is gone: only then may its lock be given up."""
+        """Stop the program and wait for it to exit, deferring cancellation: only then may its lock be released."""
         self.stop()
         cancelled = None
         while not self.gone.is_set():
@@ -144,14 +144,14 @@ class Child:
     # for the supervisor
 
     def lease(self) -> tuple[float, float]:
-        """Return when its lease may end, and the ttl."""
+        """Return the earliest time at which the lease may expire, and its TTL."""
         if self._held is None:
             return float("inf"), 0.0
-        now = shared_time()  # first, so that a pause in between makes the deadline earlier
+        now = shared_time()  # read first, so that a stall in between makes the deadline earlier
         return now + (0.0 if self._held.lost.is_set() else self._held.session.remaining), float(self._held.session.ttl)
 
     async def wait_out_doubt(self, stopping: asyncio.Event) -> None:
-        """Wait while its lease is neither lost nor fresh enough for a start, unless kvctl is to end."""
+        """Wait until the lease is fresh enough to start the program or is lost, or kvctl is shutting down."""
         held = self._held
         while held is not None and not held.lost.is_set() and not stopping.is_set():
             if held.session.remaining > held.session.ttl * TERM_SHARE:
@@ -159,7 +159,7 @@ class Child:
             await asyncio.sleep(DOUBT_POLL_SECONDS)
 
     def follow_lease(self) -> None:
-        """Keep the watchdog informed from now on."""
+        """Start sending the lease deadline to the watchdog."""
         if self._held is not None:
             self._held.lost.add_callback(self._lose)
             self._extend(self._held)
@@ -177,7 +177,7 @@ class Child:
         self.stop()
 
     def finish(self, result: int | CommandError, expired: bool = False) -> None:
-        """Take note of its exit status, or of why it has none."""
+        """Record the exit status, or the error that explains why there is none."""
         self._result = result
         self._lost |= expired
         if self._timer is not None:

@@ -1,4 +1,4 @@
-"""The frame of a command that runs programs: its client, its supervisor, the exit code of its own failures."""
+"""Shared setup for commands that run programs: the client, the supervisor and the exit code for kvctl's failures."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ T = TypeVar("T")
 def supervised(
     invocation: Invocation, work: Callable[[Client, Supervisor], Awaitable[T]], *, drains: bool = False
 ) -> T:
-    """Return the result of ``work(client, programs)``; ``drains`` is the supervisor's.
+    """Return the result of ``work(client, programs)``. ``drains`` is passed to the supervisor.
 
     Raises:
-        CommandError: ``work`` raised it; or a recipe failed, then with a code that is unlike those of programs.
+        CommandError: Raised by ``work``, or a recipe failed. The latter has an exit code reserved for kvctl.
     """
 
     async def run(client: Client) -> T:

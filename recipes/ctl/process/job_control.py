@@ -1,8 +1,8 @@
-"""kvctl's signals and terminal: to a shell, kvctl and its programs behave as one job.
+"""Signal and terminal handling, so that a shell sees kvctl and its programs as one job.
 
-A program has a process group of its own, and a terminal serves one group. The program gets the terminal at its start if
-that is both its input and its output; otherwise when it asks for it, so a pager behind kvctl keeps working. Whichever
-side then gets Ctrl-C or Ctrl-Z, the other side follows. On Windows all share the console, and nothing is lent.
+Each program has its own process group, and a terminal has one foreground group. A program gets the terminal at startup
+if it is both its input and output, and otherwise on first access, so a pager after kvctl keeps working. Ctrl-C and
+Ctrl-Z propagate in both directions. On Windows all processes share the console, so no handover is needed.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from contextlib import suppress
 from kvserver.system.processes import on_stop_signals
 
 RETRY_SECONDS = 0.1
-"""The pause before a program may ask again for a terminal that kvctl does not have."""
+"""Delay before a program may retry accessing a terminal that kvctl does not own."""
 
 
 class JobControl:
-    """Takes kvctl's signals until it is closed; outside the main thread it takes none.
+    """Handles kvctl's signals until closed. Installs no handlers outside the main thread.
 
     Args:
-        pass_on: Sends a signal to the programs, to their whole groups if told so; returns whether there are any.
-        on_stop: Called with a signal that asks kvctl to end.
-        stop_signals: Those that do, besides SIGINT and SIGTERM.
+        pass_on: Forwards a signal to the programs, or to their process groups. Returns whether there are any.
+        on_stop: Called with a signal that requests shutdown.
+        stop_signals: The signals that request shutdown, in addition to SIGINT and SIGTERM.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class JobControl:
         self._loop = asyncio.get_running_loop()
         self._taken: list[int] = []
         self._terminal: int | None = None
-        self._borrower = 0  # the group that has the terminal whenever kvctl's job has it
+        self._borrower = 0  # the foreground group whenever kvctl's job is in the foreground
         self._give_back: Callable[[], None] | None = None
         if threading.current_thread() is not threading.main_thread():
             return
@@ -50,11 +50,11 @@ class JobControl:
         self._taken = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
         for number in self._taken:
             self._loop.add_signal_handler(number, self._take, number)
-        with suppress(OSError):  # there is none
+        with suppress(OSError):  # no controlling terminal
             self._terminal = os.open("/dev/tty", os.O_RDWR)
 
     def close(self) -> None:
-        """Give the signals back."""
+        """Restore the signal handlers."""
         if self._give_back is not None:
             self._give_back()
         self.stop_relaying()
@@ -62,7 +62,7 @@ class JobControl:
             os.close(self._terminal)
 
     def stop_relaying(self) -> None:
-        """Give back all signals but SIGINT and SIGTERM."""
+        """Restore all signal handlers except those for SIGINT and SIGTERM."""
         while self._taken:
             self._loop.remove_signal_handler(self._taken.pop())
 
@@ -72,18 +72,18 @@ class JobControl:
         elif number in self._stop_signals:
             self._on_stop(number)
         else:
-            # What a terminal sends is for the group. The others mean "reload" to a server, and would kill its workers.
+            # Terminal signals go to the group. The others mean "reload" to a server, and would kill its workers.
             passed = self._pass_on(number, number in (signal.SIGQUIT, signal.SIGWINCH))
             if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
                 self._on_stop(number)
 
     def started(self, pid: int, interactive: bool) -> None:
-        """Lend the terminal to a program whose input and output it is."""
+        """Move an interactive program to the foreground."""
         if interactive and self._terminal is not None:
             self._lend(pid)
 
     def suspended(self, pid: int, number: int) -> None:
-        """Follow a program that was suspended by this signal."""
+        """Handle a program's suspension by the given signal."""
         if self._terminal is None:
             return
         if number in (signal.SIGTTIN, signal.SIGTTOU):
@@ -96,10 +96,10 @@ class JobControl:
         elif self._foreground() == pid and number == signal.SIGTSTP:
             self._suspend(0, number)
         else:
-            self._hand_over(pid, os.getpgrp())  # or nobody would hear the keys
+            self._hand_over(pid, os.getpgrp())  # otherwise no process would receive keyboard signals
 
     def ended(self, pid: int, status: int) -> None:
-        """Take the terminal back; tell the rest of the job, such as a calling script, of a Ctrl-C that it missed."""
+        """Reclaim the terminal, and forward a missed Ctrl-C to the rest of the job, such as a calling script."""
         if pid and pid == self._borrower:
             self._borrower = 0
             if self._hand_over(pid, os.getpgrp()) and status == -signal.SIGINT:
@@ -109,13 +109,13 @@ class JobControl:
                 self._on_stop(signal.SIGINT)
 
     def _suspend(self, target: int, number: int) -> None:
-        """Suspend the programs and kvctl, or with target 0 its whole job; continue the programs when kvctl goes on."""
+        """Suspend the programs and kvctl (its whole job if ``target`` is 0). Resume the programs when kvctl resumes."""
         self._pass_on(number, True)
         self._hand_over(self._borrower, os.getpgrp())
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(target, number)
         signal.signal(number, handler)
-        if target == 0:  # otherwise the report of the suspension is still to come, and would look like another Ctrl-Z
+        if target == 0:  # otherwise the suspension report is still pending, and would look like another Ctrl-Z
             self._lend(self._borrower)
         self._pass_on(signal.SIGCONT, True)
 
@@ -139,7 +139,7 @@ class JobControl:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
             os.tcsetpgrp(self._terminal, taker)
-        except OSError:  # the group has ended
+        except OSError:  # the group has exited
             return False
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)

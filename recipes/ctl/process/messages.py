@@ -1,14 +1,14 @@
-"""What kvctl and its watchdog tell each other: tuples of a kind, the program's number, and values.
+"""The protocol between kvctl and its watchdog. A message is a tuple: kind, program number, values.
 
-Orders, to the watchdog::
+Commands, to the watchdog::
 
     "start", number, arguments, environ, deadline, ttl, ending     with three file descriptors
     "extend", number, deadline
     "signal", number, signal, to_group
     "stop", number, signal
 
-``ending`` is a tuple: stop_signal, kill_after, leaves_children, awaits_children. The signal of a stop may be 0, for
-that of the start.
+``ending`` is a tuple: stop_signal, kill_after, leaves_children, awaits_children. Signal 0 in "stop" selects the
+stop_signal given in "start".
 
 Reports, from the watchdog::
 
@@ -28,7 +28,7 @@ LENGTH_BYTES = 4
 
 
 def encode(message: Message) -> bytes:
-    """Return a message as bytes. Both ends are the same Python, and ``marshal`` needs no time to load."""
+    """Serialize a message. ``marshal`` needs no import time, and both ends run the same Python."""
     body = marshal.dumps(message)  # type: ignore[arg-type]
     return len(body).to_bytes(LENGTH_BYTES) + body
 

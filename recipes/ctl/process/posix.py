@@ -1,6 +1,6 @@
-"""Processes on POSIX systems: both ends of the link to the watchdog, and a program with its descendants.
+"""POSIX process support: both ends of the watchdog link, and process trees.
 
-The watchdog loads this at each start, so it imports only what loads fast.
+The watchdog imports this module on every start, so its own imports must be fast.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import signal
 else:
-    import _signal as signal  # the same without enumerations, which are a quarter of the watchdog's start
+    import _signal as signal  # signal without its enums, which take a quarter of the watchdog's startup time
 
 READ_BYTES = 65536
 DESCRIPTOR_BYTES = 4
 DESCRIPTORS_MAX = 48
 PR_SET_CHILD_SUBREAPER = 36
 
-# An empty stand-in for the top package, whose imports would take as long as all the rest.
+# Stub out the top-level package, whose imports would double the startup time.
 _BOOTSTRAP = (
     "import sys; top = sys.modules['recipes'] = type(sys)('recipes'); top.__path__ = sys.argv[1:]; "
     "from recipes.ctl.process.watchdog import main; main()"
@@ -32,20 +32,20 @@ _BOOTSTRAP = (
 
 
 def shared_time() -> float:
-    """Return seconds that are the same for all processes of the machine, and count while it sleeps."""
+    """Return a monotonic time in seconds that is shared by all processes and includes system sleep."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def through_shell(line: str) -> list[str]:
-    """Return the arguments that have the system's shell run a command line."""
+    """Return the arguments that run a command line in the system shell."""
     return ["/bin/sh", "-c", line]
 
 
 class WatchdogLink:
-    """kvctl's end of the link. It starts the watchdog, and does not wait until that is ready.
+    """kvctl's end of the link. Starts the watchdog without waiting for it to be ready.
 
     Raises:
-        OSError: no process could be started.
+        OSError: The process could not be started.
     """
 
     def __init__(self) -> None:
@@ -60,8 +60,8 @@ class WatchdogLink:
                     (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
                 ],
-                setpgroup=0,  # out of reach of what is sent to kvctl's job
-                setsigmask=signal.valid_signals() - {signal.SIGCHLD},  # nor does a signal for everybody end it
+                setpgroup=0,  # isolate it from signals sent to kvctl's job
+                setsigmask=signal.valid_signals() - {signal.SIGCHLD},  # and from broadcast signals
             )
         except OSError:
             self._socket.close()
@@ -70,7 +70,7 @@ class WatchdogLink:
             theirs.close()
 
     def send(self, order: Message, descriptors: tuple[int, ...] = ()) -> None:
-        """Send an order; the descriptors may be closed afterwards. A dead watchdog is reported by :meth:`receive`."""
+        """Send a command. The descriptors may be closed afterwards. :meth:`receive` reports a dead watchdog."""
         rest = encode(order)
         try:
             if descriptors:
@@ -82,7 +82,7 @@ class WatchdogLink:
             return
 
     def receive(self) -> list[Message] | None:
-        """Wait for reports and return them; None when the watchdog is gone."""
+        """Wait for reports and return them. Return None if the watchdog has exited."""
         try:
             data = self._socket.recv(READ_BYTES)
         except ConnectionError:
@@ -91,17 +91,17 @@ class WatchdogLink:
         return take_messages(self._received) if data else None
 
     def dismiss(self) -> None:
-        """End the watchdog, which has no programs any more. May be called again."""
+        """Kill the watchdog, which must have no programs left. Idempotent."""
         pid, self._pid = self._pid, 0
         if pid:
             try:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-            except (ProcessLookupError, ChildProcessError):  # reaped by the system, as kvctl was told to ignore SIGCHLD
+            except (ProcessLookupError, ChildProcessError):  # auto-reaped: kvctl inherited an ignored SIGCHLD
                 return
 
     def close(self) -> None:
-        """End the watchdog and free the link, when nobody is in :meth:`receive`. May be called again."""
+        """Kill the watchdog and close the link. No thread may be in :meth:`receive`. Idempotent."""
         self.dismiss()
         self._socket.close()
 
@@ -110,7 +110,7 @@ class SupervisorLink:
     """The watchdog's end of the link. Only :meth:`wait` blocks, whatever kvctl does.
 
     Attributes:
-        is_open: Whether kvctl lives.
+        is_open: Whether kvctl is still running.
     """
 
     def __init__(self) -> None:
@@ -127,16 +127,16 @@ class SupervisorLink:
         _adopt_orphans()
 
     def report(self, *message: str | int | None) -> None:
-        """Have a report sent."""
+        """Queue a report for sending."""
         self._unsent += encode(message)
 
     def take_descriptors(self) -> list[int]:
-        """Return the standard streams that came with an order to start."""
+        """Return the standard streams that came with a start command."""
         taken, self._descriptors = self._descriptors[:3], self._descriptors[3:]
         return taken
 
     def wait(self, seconds: float) -> list[Message]:
-        """Return the orders that came; wait at most so long for one, or for a change of a child."""
+        """Wait up to ``seconds`` for a command or a child's state change. Return the commands received."""
         link = [self._socket.fileno()] if self.is_open else []
         readable, writable, _ = select.select([self._woken, *link], link if self._unsent else [], [], seconds)
         if self._woken in readable:
@@ -161,17 +161,17 @@ class SupervisorLink:
 
 
 def _adopt_orphans() -> None:
-    """Become the parent of descendants whose own has ended: they can be found then, and leave no zombies."""
+    """Become a subreaper, so that orphaned descendants can be found and leave no zombies."""
     if sys.platform == "linux":
         try:
             import ctypes
-        except ImportError:  # a Python built without it: process groups are still ended
+        except ImportError:  # Python built without ctypes: process groups are still terminated
             return
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
 
 
 def changed_children() -> list[tuple[int, int | None, int]]:
-    """Return the children that ended or were suspended: process id, exit status if any, the suspending signal."""
+    """Return (pid, exit status or None, suspending signal) for each child that exited or was suspended."""
     changes: list[tuple[int, int | None, int]] = []
     while True:
         try:
@@ -187,7 +187,7 @@ def changed_children() -> list[tuple[int, int | None, int]]:
 
 
 class ProcessTree:
-    """A program's process group, and on Linux the groups that its descendants made, as ``timeout`` and daemons do.
+    """A program's process group, and on Linux the groups that its descendants create, as ``timeout`` and daemons do.
 
     Attributes:
         pid: The program's process id.
@@ -204,12 +204,12 @@ class ProcessTree:
     def start(
         cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int], stop_signal: int
     ) -> ProcessTree:
-        """Return a program that was started on these standard streams, and does not inherit an ignored stop signal.
+        """Start a program on these standard streams, with its stop signal reset to the default action.
 
         Raises:
-            OSError: it cannot be started.
+            OSError: The program cannot be started.
         """
-        os.putenv("PATH", environ.get(b"PATH", os.defpath))  # where the program is looked for
+        os.putenv("PATH", environ.get(b"PATH", os.defpath))  # posix_spawnp searches this process's PATH
         return cls(
             os.posix_spawnp(
                 arguments[0],
@@ -227,7 +227,7 @@ class ProcessTree:
         _send(-self.pid if to_group else self.pid, number)
 
     def terminate(self, number: int) -> None:
-        """Send the stop signal to the program's group. The others get SIGTERM later: a server ends its own in order."""
+        """Send the stop signal to the program's group. Other groups get SIGTERM later, so a server can stop them."""
         self._find_groups()
         self._ask({self.pid}, number)
 
@@ -239,12 +239,12 @@ class ProcessTree:
 
     def kill(self) -> None:
         """Kill all processes."""
-        self._send_all(signal.SIGSTOP)  # they do no more, and their children are still known as theirs
+        self._send_all(signal.SIGSTOP)  # freeze them first, so that their children are not reparented
         self._find_groups()
         self._send_all(signal.SIGKILL)
 
     def is_gone(self, *, search: bool) -> bool:
-        """Return whether no process is left; with ``search``, not in a new group either."""
+        """Return whether all processes have exited. With ``search``, also look for new groups."""
         self._send_all(0)
         if search and not self._groups and self.owns_orphans:
             self._find_groups()
@@ -254,7 +254,7 @@ class ProcessTree:
         return not self._groups
 
     def release(self) -> None:
-        """Let the processes that are left outlive the watchdog, which here they do anyway."""
+        """Let the remaining processes outlive the watchdog. A no-op on POSIX."""
 
     def _send_all(self, number: int) -> None:
         self._groups = {group for group in self._groups if _send(-group, number)}
@@ -265,11 +265,11 @@ class ProcessTree:
         while more := {pid for pid, (parent, group) in table.items() if parent in found or group in self._groups}:
             found |= more
             groups = {table.pop(pid)[1] for pid in more}
-            self._groups |= {group for group in groups if group > 1 and group not in table}  # not a stranger's
+            self._groups |= {group for group in groups if group > 1 and group not in table}  # skip unrelated groups
 
 
 def _send(target: int, number: int) -> bool:
-    """Send a signal; return whether anybody was there who may be sent one."""
+    """Send a signal. Return whether the target exists and may be signalled."""
     try:
         os.kill(target, number)
     except (ProcessLookupError, PermissionError):
@@ -278,7 +278,7 @@ def _send(target: int, number: int) -> bool:
 
 
 def _process_table() -> dict[int, tuple[int, int]]:
-    """Return parent and group of each process; nothing without a ``/proc`` that numbers them as this process does."""
+    """Return each process's parent and group. Empty unless ``/proc`` belongs to this PID namespace."""
     table: dict[int, tuple[int, int]] = {}
     if not os.path.exists("/proc/self/stat") or os.readlink("/proc/self") != str(os.getpid()):
         return table
@@ -286,7 +286,7 @@ def _process_table() -> dict[int, tuple[int, int]]:
         try:
             with open(f"/proc/{name}/stat", "rb", buffering=0) as file:
                 fields = file.read(512).rpartition(b")")[2].split(maxsplit=3)
-        except OSError:  # it has ended meanwhile, or is hidden from this user
+        except OSError:  # it has exited, or is hidden from this user
             continue
         if fields:
             table[int(name)] = int(fields[1]), int(fields[2])

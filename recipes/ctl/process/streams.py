@@ -1,4 +1,4 @@
-"""A program's standard streams: kvctl's own where possible, else bytes as input and output through a pipe."""
+"""A program's standard streams: inherited from kvctl where possible, otherwise given input and piped output."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from recipes.ctl.core.programs import descriptor_of
 READ_BYTES = 65536
 
 LATE_OUTPUT_SECONDS = 1.0
-"""How long a pipe is waited for after the program's end: a daemon that it started may keep the pipe open."""
+"""How long to wait for a pipe to close after the program exits. A daemon that it started may keep the pipe open."""
 
 
 def input_from(data: bytes, opened: ExitStack) -> int:
-    """Return a descriptor from which the bytes are read; ``opened`` closes it.
+    """Return a descriptor that reads ``data``. ``opened`` closes it.
 
-    It is a file without a name: from a pipe, a program would read half an item as a whole one if kvctl died.
+    Uses an anonymous file: with a pipe, a program would mistake a partial item for a complete one if kvctl died.
     """
     return opened.enter_context(anonymous_file(data)).fileno()
 
 
 class OutputRelay:
-    """Passes a program's output on, and keeps its last bytes.
+    """Forwards a program's output and keeps its last bytes.
 
-    Each pipe has a thread, so a slow reader of kvctl's output holds up the program and not kvctl's renewals.
+    Each pipe has a thread, so a slow reader of kvctl's output blocks the program but not kvctl's lease renewals.
 
     Attributes:
-        tail: The end of all output, ``tail_bytes`` at most.
+        tail: The last ``tail_bytes`` of the combined output.
     """
 
     def __init__(self, tail_bytes: int) -> None:
@@ -65,15 +65,15 @@ class OutputRelay:
                 if stream is not None:
                     write_unbuffered(stream, data)
                 self._writing.discard(source)
-        except OSError:  # nobody takes the output; the program learns that from its closed pipe
+        except OSError:  # the reader is gone; the program will see a broken pipe
             self._writing.discard(source)
         finally:
             os.close(source)
-            with suppress(RuntimeError):  # the loop is closed, so nobody waits
+            with suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 done.get_loop().call_soon_threadsafe(done.set_result, None)
 
     async def drained(self) -> None:
-        """Wait until the output of a program that has ended is passed on."""
+        """Wait until the output of an exited program has been forwarded."""
         while self._copies:
             _, pending = await asyncio.wait(self._copies, timeout=LATE_OUTPUT_SECONDS)
             if not pending or not self._writing:

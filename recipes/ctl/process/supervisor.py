@@ -1,4 +1,4 @@
-"""What a command runs its programs with: starts, signals, and the reports of the watchdog."""
+"""The supervisor: starts a command's programs, forwards signals and handles the watchdog's reports."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SIGHUP, SIGQUIT = 1, 3
-"""As on all POSIX systems; Windows has neither."""
+"""The same on all POSIX systems. Windows has neither."""
 
 TOKEN_VARIABLE = "KVCTL_FENCING_TOKEN"
 
 KILL_AFTER_SECONDS = 30.0
-"""How long a program has between SIGTERM and SIGKILL, unless its lease ends sooner."""
+"""Grace period between SIGTERM and SIGKILL, unless the program's lease expires sooner."""
 
 
 class ProgramOptions(TypedDict, total=False):
-    """How a program is run.
+    """Options for running a program.
 
     Attributes:
-        environ: Variables beside kvctl's own.
-        stdin: Its input; kvctl's own if not given.
-        held: What it may not outlive. The program finds the token in ``KVCTL_FENCING_TOKEN``.
-        tail_bytes: How much of the end of its output is kept.
+        environ: Variables added to kvctl's environment.
+        stdin: The program's input. Defaults to kvctl's standard input.
+        held: The lock or claim that the program must not outlive. Its token is passed in ``KVCTL_FENCING_TOKEN``.
+        tail_bytes: How much trailing output to keep.
         kill_after: Seconds between SIGTERM and SIGKILL.
-        quiet: It is a helper, such as a check: kvctl's signals are not for it, and its output goes only into the tail.
-        leaves_children: If it ends by itself, its children may go on.
-        awaits_children: It has not ended until the processes that it left in the background have.
+        quiet: Run it as a helper, such as a check: signals are not forwarded, and output goes only to the tail.
+        leaves_children: Let its children keep running if it exits on its own.
+        awaits_children: Treat it as running until its background processes have exited.
     """
 
     environ: Mapping[str, str]
@@ -61,24 +61,24 @@ class ProgramOptions(TypedDict, total=False):
 
 
 class StoppedBySignalError(CommandError):
-    """A signal ended the waiting."""
+    """A signal interrupted the wait."""
 
     def __init__(self, number: int) -> None:
         super().__init__(EXIT_BY_SIGNAL + number, None)
 
 
 class Supervisor:
-    """Runs programs and passes kvctl's signals on to them. When it is left, all of them are gone.
+    """Runs programs and forwards kvctl's signals to them. All programs have exited when the context exits.
 
     Args:
-        invocation: Gives the streams and the environment.
-        drains: The first request to stop, unless it is Ctrl-C, only sets ``stopping``: the command has something to do
+        invocation: Provides the streams and the environment.
+        drains: If true, the first stop request other than Ctrl-C only sets ``stopping``, so that the command can drain
             before it stops the programs.
-        link: A watchdog that was started ahead of time; by default one is started with the first program.
+        link: A prestarted watchdog. By default, one is started with the first program.
 
     Attributes:
-        stopping: Set when kvctl is to end. No program begins after that.
-        stop_signal: The last signal that said so.
+        stopping: Set when kvctl is shutting down. No program starts after that.
+        stop_signal: The last signal that requested shutdown.
     """
 
     def __init__(self, invocation: Invocation, *, drains: bool = False, link: WatchdogLink | None = None) -> None:
@@ -104,7 +104,7 @@ class Supervisor:
         self._stop_signals.update(numbers)
 
     def stop_relaying(self) -> None:
-        """Let SIGHUP, Ctrl-Z and their kind act on kvctl itself again: its program is not run from here."""
+        """Stop forwarding SIGHUP, Ctrl-Z and similar signals, for a program that this supervisor does not run."""
         self._job.stop_relaying()
 
     async def __aexit__(self, *failure: object) -> None:
@@ -122,10 +122,10 @@ class Supervisor:
             raise self._failure
 
     async def run(self, arguments: Sequence[str], **options: Unpack[ProgramOptions]) -> ProgramExit:
-        """Run a program and return how it ended. A cancellation stops it, and takes effect when it is gone.
+        """Run a program and return its exit status. Cancellation stops the program and propagates once it has exited.
 
         Raises:
-            CommandError: as :meth:`start`.
+            CommandError: See :meth:`start`.
         """
         child = await self.start(arguments, **options)
         try:
@@ -134,11 +134,11 @@ class Supervisor:
             await child.close()
 
     async def start(self, arguments: Sequence[str], **options: Unpack[ProgramOptions]) -> Child:
-        """Start a program, without a shell, and return it. A renewal that is long overdue is waited for first.
+        """Start a program without a shell and return it. If a lease renewal is long overdue, wait for it first.
 
         Raises:
-            ProgramStartError: it is missing or cannot be executed.
-            CommandError: the watchdog died, or the system has no processes or descriptors left.
+            ProgramStartError: The program is missing or not executable.
+            CommandError: The watchdog died, or the system is out of processes or descriptors.
         """
         number, output = next(self._numbers), OutputRelay(options.get("tail_bytes", 0))
         child = Child(arguments[0], number, self._send, options.get("held"), output)
@@ -172,14 +172,14 @@ class Supervisor:
             await child.close()
             raise
         if not child.pid:
-            await child.wait()  # raises the reason
+            await child.wait()  # raises the start error
         return child
 
     async def unless_stopped(self, step: Awaitable[T]) -> T:
-        """Return the result of a step, which is cancelled if kvctl is to end.
+        """Return the result of ``step``, cancelling it if kvctl shuts down first.
 
         Raises:
-            StoppedBySignalError: it was.
+            StoppedBySignalError: The step was cancelled.
         """
         task = asyncio.ensure_future(step)
         await first_of(task, self.stopping.wait())
@@ -190,7 +190,7 @@ class Supervisor:
     def _command_line(
         self, arguments: Sequence[str], options: ProgramOptions
     ) -> tuple[list[bytes], dict[bytes, bytes]]:
-        """Return arguments and environment as the system takes them."""
+        """Return the arguments and environment, encoded for the operating system."""
         words = [os.fsencode(word) for word in arguments]
         added = _encoded(options.get("environ", {}))
         if (held := options.get("held")) is not None:
@@ -202,7 +202,7 @@ class Supervisor:
         return words, self._environ | added
 
     def _streams(self, options: ProgramOptions, output: OutputRelay, opened: ExitStack) -> tuple[int, int, int]:
-        """Return the descriptors of a program's input, output and error output."""
+        """Return the descriptors for a program's stdin, stdout and stderr."""
         invocation, quiet = self._invocation, options.get("quiet", False)
         stdin = None if quiet or "stdin" in options else descriptor_of(invocation.stdin)
         if stdin is None:
@@ -225,11 +225,11 @@ class Supervisor:
         if number == self._program_signal or (number == SIGQUIT and self._program_signal):
             number = signal.SIGTERM
         for child in self._programs():
-            if number == signal.SIGINT:  # no KILL follows: to many programs Ctrl-C means less than "end"
+            if number == signal.SIGINT:  # no SIGKILL follows: many programs do not exit on Ctrl-C
                 child.stopped = True
                 child.send_signal(number, to_group=True)
                 continue
-            if number == SIGQUIT:  # the image's stop signal, so the one that its programs expect
+            if number == SIGQUIT:  # the container image's stop signal, which its programs expect
                 child.stop_signal = SIGQUIT
             if not self._drains or self.stopping.is_set():
                 child.stop()
@@ -283,7 +283,7 @@ class Supervisor:
 
 
 async def first_of(*steps: Awaitable[object]) -> None:
-    """Wait until one of the steps is over, cancel the others and wait for them; raise what any of them raised."""
+    """Wait for the first step to finish, then cancel and await the others. Re-raise any step's exception."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""The processes of this operating system: ``posix`` or ``windows``, which offer the same names."""
+"""Selects the platform's process support: ``posix`` or ``windows``, which have the same interface."""
 
 import sys
 

@@ -1,12 +1,12 @@
-"""The watchdog: the process that starts kvctl's programs, and ends each before its lease can end.
+"""The watchdog: a process that starts kvctl's programs and stops each one before its lease can expire.
 
-kvctl moves a program's deadline after each renewal. If that stops, for whatever reason::
+kvctl extends a program's deadline after each renewal. If the extensions stop for any reason::
 
-    last renewal ------------------ TERM ------ KILL --- the lease may end
+    last renewal ------------------ TERM ------ KILL --- the lease may expire
     0                               0.7         0.9      1 x ttl
 
-A renewal is due at a third of the ttl and tried on another server at half; TERM waits for that attempt too.
-When kvctl is gone, TERM is sent at once. Nothing here may block, or import what takes long to load.
+A renewal is due at a third of the TTL and is retried on another server at half; TERM leaves time for that retry. If
+kvctl exits, TERM is sent immediately. Nothing here may block or import slow modules.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from recipes.ctl.process.system import ProcessTree, SupervisorLink, changed_chil
 NEVER = float("inf")
 
 TERM_SHARE = 0.3
-"""The share of the ttl that is left when a program is asked to end."""
+"""Fraction of the TTL remaining when a program is sent its stop signal."""
 
 KILL_SHARE = 0.1
-"""The share of the ttl that is left when it is killed: time for a busy machine to carry that out."""
+"""Fraction of the TTL remaining when a program is killed: a margin for a busy machine."""
 
 LINGER_SECONDS = 0.5
-"""How long children may outlive a program that ended by itself: a ``tee`` has its last lines to write."""
+"""How long children may outlive a program that exited on its own, so that a ``tee`` can flush its last lines."""
 
 UNDEAD_SECONDS = 2.0
-"""How long killed children are waited for; what is left then is a zombie that its parent does not reap."""
+"""How long to wait for killed children. Any that remain are zombies whose parent does not reap them."""
 
 POLL_SECONDS = 0.02
-"""How often children that outlive their program are looked for: their end is not always told."""
+"""Poll interval for children that outlive their program, because their exit is not always signalled."""
 
 SLEEP_SECONDS_MAX = 0.5
-"""The longest wait: timeouts stand still while the machine sleeps, and leases do not."""
+"""Maximum time to block. Timeouts pause during system sleep, but leases do not."""
 
 
 class Ward:
-    """One program in the watchdog's care.
+    """One program supervised by the watchdog.
 
     Attributes:
-        deadline: When its lease may end.
-        status: Its exit status once it has one, negative for a signal.
+        deadline: The earliest time at which its lease may expire.
+        status: Its exit status once it has exited, negative for a signal.
         expired: Whether the deadline came too close while it ran.
-        stop_signal: What asks it to end.
+        stop_signal: The signal that asks it to stop.
     """
 
     def __init__(self, tree: ProcessTree, deadline: float, ttl: float, ending: tuple[int, float, bool, bool]) -> None:
@@ -60,15 +60,15 @@ class Ward:
 
     @property
     def is_running(self) -> bool:
-        """Whether the program is still at work, itself or in the children that it is awaited for."""
+        """Whether the program, or any of its awaited children, is still running."""
         return self.status is None or (self._awaits_children and self.status >= 0)
 
     def stop(self, moment: float) -> None:
-        """Have it asked to end, at that moment at the latest."""
+        """Schedule the stop signal for ``moment`` at the latest."""
         self._stop_at = min(self._stop_at, moment)
 
     def exited(self, status: int, now: float) -> None:
-        """Take note that the program's own process has ended."""
+        """Record that the program's main process has exited."""
         self.status = status
         if not self.is_running:
             self.stop(now + LINGER_SECONDS)
@@ -83,11 +83,11 @@ class Ward:
         return self.tree.is_gone(search=was_ended) or now >= self._killed_at + UNDEAD_SECONDS
 
     def tick(self, now: float) -> float:
-        """Send the signals that are due; return when to look again."""
+        """Send the signals that are due. Return the time of the next tick."""
         doubt_at = self.deadline - self._ttl * TERM_SHARE
         self.expired |= now >= doubt_at and self.is_running
         term_at = min(self._stop_at, doubt_at)
-        if now >= term_at and self._terminated_at == NEVER:  # once: many programs drop their work at a second TERM
+        if now >= term_at and self._terminated_at == NEVER:  # only once: many programs abort on a second TERM
             self._terminated_at = now
             self.tree.terminate(self.stop_signal)
         kill_at = min(self._terminated_at + self._kill_after, self.deadline - self._ttl * KILL_SHARE)
@@ -100,7 +100,7 @@ class Ward:
 
 
 class Watchdog:
-    """Carries out kvctl's orders, and reports what becomes of the programs."""
+    """Executes kvctl's commands and reports the programs' state changes."""
 
     def __init__(self, link: SupervisorLink) -> None:
         self._link = link
@@ -108,7 +108,7 @@ class Watchdog:
         self._starts = 0
 
     def run(self) -> None:
-        """Serve until kvctl and all programs are gone."""
+        """Run until kvctl and all programs have exited."""
         wake_at = NEVER
         while self._link.is_open or self._wards:
             for order in self._link.wait(max(0.0, min(wake_at - shared_time(), SLEEP_SECONDS_MAX))):
@@ -144,7 +144,7 @@ class Watchdog:
     def _start(
         self, number: int, words: list[bytes], environ: dict[bytes, bytes], stop_signal: int, before: float
     ) -> ProcessTree | None:
-        """Return the started program; None if that failed, or the order came too late."""
+        """Start a program and return it. Return None if that failed or the command arrived too late."""
         descriptors = self._link.take_descriptors()
         try:
             if shared_time() >= before:
@@ -173,5 +173,5 @@ class Watchdog:
 
 
 def main() -> None:
-    """Be the watchdog of the kvctl that started this process."""
+    """Run the watchdog for the parent kvctl process."""
     Watchdog(SupervisorLink()).run()

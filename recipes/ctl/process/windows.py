@@ -1,7 +1,7 @@
-"""Processes on Windows: the link to the watchdog is two pipes, and a program with its descendants is a job object.
+"""Windows process support: the watchdog link is a pair of pipes, and a process tree is a job object.
 
-Windows cannot ask an arbitrary program to end, so where POSIX sends SIGTERM the program is killed. Ctrl-C needs no
-passing on: the console sends it to all its processes.
+Windows cannot ask an arbitrary program to stop, so the program is killed where POSIX would send SIGTERM. Ctrl-C needs
+no forwarding: the console sends it to all attached processes.
 """
 
 from __future__ import annotations
@@ -27,38 +27,38 @@ READ_BYTES = 65536
 CREATE_SUSPENDED = 0x4
 STATUS_CONTROL_C_EXIT = 0xC000_013A
 STATUS_KILLED = 0xE000_000F
-"""The exit status that the watchdog gives a program, from the range that Windows leaves to applications."""
+"""Exit status of a program killed by the watchdog, from the range that Windows reserves for applications."""
 
 _AS_SIGNAL = {STATUS_CONTROL_C_EXIT: -signal.SIGINT, STATUS_KILLED: -signal.SIGTERM}
 _SHELL = [os.environ.get("COMSPEC", "cmd.exe"), "/d", "/s", "/c"]
 _BOOTSTRAP = "import sys; sys.path[:] = sys.argv[1:]; from recipes.ctl.process.watchdog import main; main()"
 
 _input: SimpleQueue[bytes | None] = SimpleQueue()
-"""What wakes the watchdog: bytes from kvctl, none at its end; None when a program has ended."""
+"""The watchdog's wakeup queue: bytes from kvctl, empty bytes when kvctl exits, or None when a program exits."""
 
 _ended: SimpleQueue[tuple[int, int | None, int]] = SimpleQueue()
 
 
 def shared_time() -> float:
-    """Return seconds that are the same for all processes of the machine, and count while it sleeps."""
+    """Return a monotonic time in seconds that is shared by all processes and includes system sleep."""
     return time.monotonic()
 
 
 def through_shell(line: str) -> list[str]:
-    """Return the arguments that have the system's shell run a command line."""
+    """Return the arguments that run a command line in the system shell."""
     return [*_SHELL, line]
 
 
 class WatchdogLink:
-    """kvctl's end of the link. It starts the watchdog, and does not wait until that is ready.
+    """kvctl's end of the link. Starts the watchdog without waiting for it to be ready.
 
     Raises:
-        OSError: no process could be started.
+        OSError: The process could not be started.
     """
 
     def __init__(self) -> None:
         self._received = bytearray()
-        python = windows.real_python()  # handles go to this very process
+        python = windows.real_python()  # not a launcher: handles are duplicated into this exact process
         self._process = subprocess.Popen(
             [python, "-S", "-c", _BOOTSTRAP, *sys.path], bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
@@ -67,24 +67,24 @@ class WatchdogLink:
         self._orders, self._reports = self._process.stdin, self._process.stdout
 
     def send(self, order: Message, descriptors: tuple[int, ...] = ()) -> None:
-        """Send an order; the descriptors may be closed afterwards. A dead watchdog is reported by :meth:`receive`."""
+        """Send a command. The descriptors may be closed afterwards. :meth:`receive` reports a dead watchdog."""
         handles = [windows.share_descriptor(each, self._process.pid) for each in descriptors]
         with suppress(OSError):
             self._orders.write(encode((order, handles)))
 
     def receive(self) -> list[Message] | None:
-        """Wait for reports and return them; None when the watchdog is gone."""
+        """Wait for reports and return them. Return None if the watchdog has exited."""
         data = self._reports.read(READ_BYTES)
         self._received += data
         return take_messages(self._received) if data else None
 
     def dismiss(self) -> None:
-        """End the watchdog, which has no programs any more. May be called again."""
+        """Kill the watchdog, which must have no programs left. Idempotent."""
         self._process.kill()
         self._process.wait()
 
     def close(self) -> None:
-        """End the watchdog and free the link, when nobody is in :meth:`receive`. May be called again."""
+        """Kill the watchdog and close the link. No thread may be in :meth:`receive`. Idempotent."""
         self.dismiss()
         self._orders.close()
         self._reports.close()
@@ -94,7 +94,7 @@ class SupervisorLink:
     """The watchdog's end of the link. Each pipe has a thread, so only :meth:`wait` blocks, whatever kvctl does.
 
     Attributes:
-        is_open: Whether kvctl lives.
+        is_open: Whether kvctl is still running.
     """
 
     def __init__(self) -> None:
@@ -108,15 +108,15 @@ class SupervisorLink:
             threading.Thread(target=work, daemon=True).start()
 
     def report(self, *message: str | int | None) -> None:
-        """Have a report sent."""
+        """Queue a report for sending."""
         self._unsent.put(encode(message))
 
     def take_descriptors(self) -> list[int]:
-        """Return the standard streams that came with an order to start."""
+        """Return the standard streams that came with a start command."""
         return [msvcrt.open_osfhandle(handle, os.O_NOINHERIT) for handle in self._handles.pop(0)]
 
     def wait(self, seconds: float) -> list[Message]:
-        """Return the orders that came; wait at most so long for one, or for the end of a child."""
+        """Wait up to ``seconds`` for a command or a child's exit. Return the commands received."""
         with suppress(Empty):
             while True:
                 if (data := _input.get(timeout=seconds)) is not None:
@@ -140,13 +140,13 @@ class SupervisorLink:
             _input.put(b"")
 
     def _write(self) -> None:
-        with suppress(OSError):  # kvctl is gone, which the other thread tells
+        with suppress(OSError):  # kvctl has exited; the reader thread reports that
             while True:
                 os.write(1, self._unsent.get())
 
 
 def changed_children() -> list[tuple[int, int | None, int]]:
-    """Return the children that ended: process id, exit status, and 0, as none is ever suspended."""
+    """Return (pid, exit status, 0) for each child that exited. Children are never suspended on Windows."""
     return [_ended.get() for _ in range(_ended.qsize())]
 
 
@@ -161,7 +161,7 @@ class ProcessTree:
 
     Attributes:
         pid: The program's process id.
-        owns_orphans: Without effect: a job knows its processes.
+        owns_orphans: Unused: a job object tracks its processes.
     """
 
     def __init__(self, pid: int, job: windows.JobObject | None = None) -> None:
@@ -173,10 +173,10 @@ class ProcessTree:
     def start(
         cls, arguments: list[bytes], environ: dict[bytes, bytes], descriptors: list[int], stop_signal: int
     ) -> ProcessTree:
-        """Return a program that was started on these standard streams.
+        """Start a program on these standard streams.
 
         Raises:
-            OSError: it cannot be started.
+            OSError: The program cannot be started.
         """
         variables = {os.fsdecode(name): os.fsdecode(value) for name, value in environ.items()}
         line = _command_line([os.fsdecode(word) for word in arguments], variables.get("PATH"))
@@ -195,7 +195,7 @@ class ProcessTree:
         return cls(process.pid, job)
 
     def send_signal(self, number: int, to_group: bool) -> None:
-        """Kill all processes, as each signal does on Windows; but Ctrl-C has come from the console already."""
+        """Kill all processes, as any signal does on Windows. Ctrl-C is skipped: the console has already sent it."""
         if number != signal.SIGINT:
             self.kill()
 
@@ -209,17 +209,17 @@ class ProcessTree:
         self.kill()
 
     def is_gone(self, *, search: bool) -> bool:
-        """Return whether no process is left."""
+        """Return whether all processes have exited."""
         return self._job is None or not self._job.process_count()
 
     def release(self) -> None:
-        """Let the processes that are left outlive the watchdog."""
+        """Let the remaining processes outlive the watchdog."""
         if self._job is not None:
             self._job.release()
 
 
 def _command_line(words: list[str], path: str | None) -> str:
-    """Return the one string that Windows takes; the program is looked for as a shell does, ``npm`` is ``npm.cmd``."""
-    if words[:-1] == _SHELL:  # cmd.exe knows no escaped quotes
+    """Return the Windows command line. The program is resolved as in a shell, so ``npm`` finds ``npm.cmd``."""
+    if words[:-1] == _SHELL:  # cmd.exe does not support escaped quotes
         return f'{subprocess.list2cmdline(_SHELL)} "{words[-1]}"'
     return subprocess.list2cmdline([shutil.which(words[0], path=path) or words[0], *words[1:]])

@@ -1,1 +1,1 @@
-"""The commands for after a mistake: see what has changed, and bring keys back."""
+"""Recovery commands: show what has changed, and restore keys."""

@@ -1,4 +1,4 @@
-"""Keys that differ between two states, printed: ``+`` comes, ``-`` goes, ``~`` gets another value."""
+"""Formats the diff between two sets of keys: ``+`` added, ``-`` removed, ``~`` changed."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from recipes.ctl.core.gotext import quote
 SHOWN_BYTES = 100
 SHOWN_LINES = 20
 COMPARED_LINES = 2000
-"""Longer texts would take too long to compare line by line."""
+"""Longer values would take too long to diff line by line."""
 
 
 def key_lines(key: bytes, before: bytes | None, after: bytes | None) -> Iterator[str]:
-    r"""Yield the lines about one key; None stands for no such key.
+    r"""Yield the diff lines for one key. None means that the key does not exist.
 
     >>> [*key_lines(b"a", None, b"\x1b"), *key_lines(b"b", b"x\ny", b"x\nz")]
     ['+ a  "\\x1b"', '~ b', '    - "y"', '    + "z"']
@@ -33,7 +33,7 @@ def key_lines(key: bytes, before: bytes | None, after: bytes | None) -> Iterator
 
 
 def key_name(key: bytes) -> str:
-    """Return a key as it is, or in quotes if it holds what a terminal would not show."""
+    """Return a key for display, quoted if it contains spaces or unprintable characters."""
     quoted = quote(key)
     return quoted if "\\" in quoted or " " in quoted else quoted[1:-1]
 
@@ -43,7 +43,7 @@ def _changed_lines(old: list[bytes], new: list[bytes]) -> Iterator[str]:
         if kind != "equal":
             gone, come = old[start:end], new[new_start:new_end]
             same = sum(takewhile(bool, map(eq, gone[0], come[0]))) if len(gone) == len(come) == 1 else 0
-            skipped = max(0, same - SHOWN_BYTES // 2)  # so that the difference of long lines is in sight
+            skipped = max(0, same - SHOWN_BYTES // 2)  # keep the first difference in a long line visible
             yield from (f"    - {_excerpt(line, skipped)}" for line in gone)
             yield from (f"    + {_excerpt(line, skipped)}" for line in come)
 

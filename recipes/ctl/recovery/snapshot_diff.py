@@ -1,4 +1,4 @@
-"""``snapshot diff``: what has changed since a backup was made."""
+"""``snapshot diff``: shows the changes since a backup."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from recipes.ctl.recovery.keydiff import key_lines
 
 
 def run(invocation: Invocation) -> None:
-    """Print how the cluster, or a second file, differs from a file."""
+    """Print the diff between a snapshot and the cluster or a second snapshot."""
     if len(invocation.words) not in (1, 2):
-        raise bad_args("snapshot diff takes a file, and a prefix if not all keys are meant")
+        raise bad_args("snapshot diff takes a file and an optional prefix")
     if invocation.printer().name != "simple":
         raise invocation.printer().unsupported()
     prefix = b"".join(invocation.args[1:])
@@ -26,7 +26,7 @@ def run(invocation: Invocation) -> None:
     else:
         new, revision = connected(invocation, lambda kv: list_range(kv.rpc, *resolve(b"", prefix, prefix=True)))
     if prefix and not old and not new:
-        invocation.complain(f"no key begins with {invocation.words[1]}; a second file is given with --to")
+        invocation.complain(f"no key has the prefix {invocation.words[1]}; to compare two files, use --to")
     counts = Counter(deleted=0, changed=0, new=0, same=0)
     for key in sorted(old.keys() | new.keys()):
         before, after = (state[key].value if key in state else None for state in (old, new))

@@ -1,4 +1,4 @@
-"""``undelete``: find the keys as they were, show the difference, ask, and write them back."""
+"""``undelete``: finds earlier versions of keys, shows a diff, asks for confirmation and restores them."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from recipes.inventory.undelete.revision_times import local, locate, parse_momen
 from recipes.inventory.undelete.writer import UndoWriter
 
 SHOWN = 20
-"""Keys of each fate that are shown before the question."""
+"""Number of keys previewed per restore action before the confirmation prompt."""
 
 EXACT_SECONDS = 2
-"""Two times that differ by no more count as one: of two clocks, or of the sightings around a revision."""
+"""Tolerance within which two times count as equal: two clocks, or the time samples around a revision."""
 
 
 class UndoOffer(NamedTuple):
-    """A plan, where its keys come from in words, and the flags that lead to the same keys at any later time."""
+    """A restore plan, a description of its source, and the flags that reproduce it later."""
 
     plan: list[Reversal]
     origin: str
@@ -46,7 +46,7 @@ class UndoOffer(NamedTuple):
 
 
 def run(invocation: Invocation) -> None:
-    """Bring back keys below a prefix."""
+    """Restore keys under a prefix."""
     flags = invocation.flags
     _check_arguments(invocation)
     connection = _connection_flags(invocation)
@@ -56,7 +56,7 @@ def run(invocation: Invocation) -> None:
         return
     if invocation.printer().name != "simple":
         raise invocation.printer().unsupported()
-    if credentials := credentials_of(invocation):  # asked once, for the connections before and after the question
+    if credentials := credentials_of(invocation):  # prompt once for the connections before and after confirmation
         flags.set("user", credentials.user)
         flags.set("password", credentials.password)
     offer = _from_file(invocation) if flags.text("from") else connected(invocation, partial(_from_history, invocation))
@@ -73,22 +73,22 @@ def run(invocation: Invocation) -> None:
 def _check_arguments(invocation: Invocation) -> None:
     flags = invocation.flags
     if len(invocation.words) != 1:
-        raise bad_args('undelete takes one prefix; "" stands for all keys')
+        raise bad_args('undelete takes one prefix; use "" for all keys')
     chosen: list[str] = [name for name in ("from", "rev", "change", "before") if name in flags.given]
     for name in chosen:
         if name in ("rev", "change") and flags.number(name) < 1:
-            raise bad_args(f"--{name} takes a revision, which is 1 or more")
+            raise bad_args(f"--{name} must be a revision of 1 or more")
         if name in ("from", "before") and not flags.text(name):
             raise bad_args(f"--{name} is empty")
     if not 1 <= flags.number("limit") <= LOCATED_REVISIONS_MAX:
-        raise bad_args(f"--limit is from 1 to {LOCATED_REVISIONS_MAX}")
+        raise bad_args(f"--limit must be between 1 and {LOCATED_REVISIONS_MAX}")
     chosen += [name for name in ("last-change", "list") if flags.on(name)]
     if len(chosen) > 1 and chosen != ["from", "rev"]:
         raise bad_args(f"choose one of --{' and --'.join(chosen)}")
 
 
 def _connection_flags(invocation: Invocation) -> list[str]:
-    """Return the typed flags that lead to the same cluster, without a password. Call before the environment is read."""
+    """Return the connection flags from the command line, without the password. Call before reading the environment."""
     flags = invocation.flags
     values = {
         "endpoints": ",".join(flags.texts("endpoints")),
@@ -98,7 +98,7 @@ def _connection_flags(invocation: Invocation) -> list[str]:
     return [f"--{name}={shlex.quote(value)}" for name, value in values.items() if name in flags.given]
 
 
-# where the keys come from
+# restore sources
 
 
 async def _from_history(invocation: Invocation, client: Client) -> UndoOffer:
@@ -115,7 +115,7 @@ async def _from_history(invocation: Invocation, client: Client) -> UndoOffer:
         return await _from_loss(invocation, client, newest)
     except CompactedError as error:
         where = f"before revision {error.compact_revision}" if error.compact_revision else "of that revision"
-        raise LookupError(f"the history {where} is compacted: take the keys from a backup, with --from FILE") from None
+        raise LookupError(f"the history {where} is compacted: restore from a backup with --from FILE") from None
 
 
 def _from_file(invocation: Invocation) -> UndoOffer:
@@ -125,7 +125,7 @@ def _from_file(invocation: Invocation) -> UndoOffer:
     path = flags.text("from")
     old, revision = keys_in(invocation, path, invocation.args[0], flags.number("rev"))
     if not old:
-        raise CommandError(EXIT_ERROR, f"{path} has no key that begins with {invocation.words[0]!r}")
+        raise CommandError(EXIT_ERROR, f"{path} has no key with the prefix {invocation.words[0]!r}")
     plan = connected(invocation, lambda client: make_plan(client, old, overwrite=flags.on("overwrite")))
     return UndoOffer(plan, f"As in {path}, at revision {revision}", f"--from {shlex.quote(path)} --rev {revision}")
 
@@ -133,19 +133,19 @@ def _from_file(invocation: Invocation) -> UndoOffer:
 async def _from_revision(invocation: Invocation, client: Client, revision: int, remark: str) -> UndoOffer:
     old, _ = await list_range(client.rpc, *resolve(b"", invocation.args[0], prefix=True), revision=revision)
     if not old:
-        raise LookupError(f"revision {revision} has no key that begins with {invocation.words[0]!r}: see --list")
+        raise LookupError(f"revision {revision} has no key with the prefix {invocation.words[0]!r}: see --list")
     plan = await make_plan(client, old, overwrite=invocation.flags.on("overwrite"))
     return UndoOffer(plan, f"As at revision {revision}{remark}", f"--rev {revision}")
 
 
 async def _revision_before(invocation: Invocation, client: Client) -> tuple[int, str]:
-    """Return the revision of ``--before``, and a remark that says which moment it stands for."""
+    """Return the revision for ``--before``, and a note with the time it corresponds to."""
     text = invocation.flags.text("before")
     located = await locate(client)
     now = time.time() if located is None else located.present.unix_ms / 1000
     if abs(now - time.time()) > EXACT_SECONDS:
         invocation.complain(
-            f"times are by the server's clock, which says {local(now)}; here it is {local(time.time())}"
+            f"times use the server's clock, which reads {local(now)}; local time is {local(time.time())}"
         )
     try:
         is_duration = ":" not in text and text.endswith(("h", "m", "s"))
@@ -168,14 +168,14 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     else:
         async with aclosing(_losses(invocation, client, newest, overwrites=flags.on("last-change"))) as losses:
             loss = await anext(losses, None)
-        if loss is not None and not flags.on("last-change"):  # the search has left out what the same txn overwrote
+        if loss is not None and not flags.on("last-change"):  # the search omits keys that the same txn overwrote
             (loss,) = await read_losses(client, invocation.args[0], loss.revision, loss.revision)
     if loss is None:
-        where = f"revision {revision}" if revision else "the history, routine aside,"
-        what = "deletion or overwriting" if revision or flags.on("last-change") else "deletion"
-        raise LookupError(f"{where} has no {what} of keys that begin with {invocation.words[0]!r}: see --list")
+        where = f"revision {revision}" if revision else "the history, excluding routine changes,"
+        what = "deletion or overwrite" if revision or flags.on("last-change") else "deletion"
+        raise LookupError(f"{where} has no {what} of keys with the prefix {invocation.words[0]!r}: see --list")
     plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
-    times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # for whoever has to decide
+    times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # only needed for the prompt
     origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
     return UndoOffer(plan, origin, f"--change {loss.revision}")
 
@@ -183,7 +183,7 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
 async def _losses(
     invocation: Invocation, client: Client, newest: int, *, overwrites: bool
 ) -> AsyncGenerator[Loss, None]:
-    """Yield the losses that are no routine, newest first."""
+    """Yield the non-routine losses, newest first."""
     progress = ProgressLine(invocation, "searched")
     try:
         async for losses, reached in losses_backwards(client, invocation.args[0], 1, newest, overwrites=overwrites):
@@ -227,7 +227,7 @@ def _when(bracket: Bracket | None) -> str | None:
     return local(later) if abs(later - earlier) <= EXACT_SECONDS else f"{local(earlier)} to {local(later)}"
 
 
-# showing, asking, writing
+# preview, confirmation and restore
 
 
 def _print(invocation: Invocation, offer: UndoOffer) -> None:
@@ -235,7 +235,7 @@ def _print(invocation: Invocation, offer: UndoOffer) -> None:
     for fate in Fate:
         steps = [step for step in offer.plan if step.fate is fate]
         if steps:
-            hint = " (--overwrite sets them back)" if fate is Fate.NEWER else ""
+            hint = " (--overwrite reverts them)" if fate is Fate.NEWER else ""
             invocation.line(f"{_keys(len(steps))} {fate.value}{hint}")
             _print_steps(invocation, steps)
     invocation.stdout.flush()
@@ -254,7 +254,7 @@ def _ask(invocation: Invocation, count: int) -> None:
     invocation.stderr.write(f"Write {_keys(count)}? [y/N] ".encode())
     invocation.stderr.flush()
     if read_line(invocation.stdin).strip().lower() not in (b"y", b"yes"):
-        raise CommandError(EXIT_ERROR, "nothing was written: answer y, or give --yes")
+        raise CommandError(EXIT_ERROR, "nothing was written: answer y, or use --yes")
 
 
 async def _write(invocation: Invocation, offer: UndoOffer, connection: Sequence[str], client: Client) -> None:
@@ -270,12 +270,12 @@ async def _write(invocation: Invocation, offer: UndoOffer, connection: Sequence[
         await writer.run(lambda: progress.tell(done()) if progress.is_due() else None)
     except (ClientError, asyncio.CancelledError):
         progress.end()
-        invocation.complain(f"stopped after {done()}; go on with: kvctl {again}")
+        invocation.complain(f"stopped after {done()}; resume with: kvctl {again}")
         raise
     progress.end()
     invocation.line(f"Brought back {_keys(writer.written)}.")
     left = {
-        "left alone, written or expired meanwhile": writer.missed,
+        "skipped (written or expired in the meantime)": writer.missed,
         "too large for a txn (raise the members' --max-request-bytes)": writer.too_large,
     }
     if reasons := [f"{_keys(len(keys))} {why}: {_names(keys)}" for why, keys in left.items() if keys]:

@@ -1,1 +1,1 @@
-"""The commands through which programs in any language use the recipes."""
+"""Sidecar commands, which make the recipes available to programs in any language."""

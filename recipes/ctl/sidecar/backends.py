@@ -1,4 +1,4 @@
-"""Instances of services as other programs need them: with a host and a port."""
+"""Service instances with a parsed host and port, for templates and DNS."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _WEIGHT_TOLERANCE = 0.002
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """An instance that wants calls; the other attributes are those of :class:`~recipes._base.instance.Instance`.
+    """An instance that is up. The other attributes are as in :class:`~recipes._base.instance.Instance`.
 
     Attributes:
-        host: The name or IP address in ``address``; empty if that has none, as the path of a socket.
-        port: The port in ``address``; 0 if that has none.
+        host: The host name or IP address in ``address``; empty if there is none, as in a socket path.
+        port: The port in ``address``; 0 if there is none.
     """
 
     id: str
@@ -46,10 +46,10 @@ class Backend:
 
 @dataclass(frozen=True, slots=True)
 class ResolvedBackend(Backend):
-    """One IP address of an instance: ``host`` is that address, and ``weight`` its part of the instance's weight.
+    """One IP address of an instance: ``host`` is that address, and ``weight`` its share of the instance's weight.
 
     Attributes:
-        host_name: The host as it was registered.
+        host_name: The registered host name.
     """
 
     host_name: str
@@ -74,17 +74,17 @@ def scale_weights(backends: Iterable[Backend], limit: int) -> list[Backend]:
 
 
 def service_of(key: str) -> str:
-    """Return the name of the service to which a registration's key belongs."""
+    """Return the service name in a registration key."""
     return split_instance_key(key)[0]
 
 
 def read_backend(key: str, value: bytes) -> Backend | None:
-    """Return what a registration says; None if the instance wants no calls, or the record cannot be read."""
+    """Decode a registration. Return None if the instance is not up or the record is invalid."""
     service, instance_id = split_instance_key(key)
     try:
         one = Native().decode(service, instance_id, value)
     except (ValueError, TypeError) as error:
-        logger.warning("service %s: the record of %s is left out: %s", service, instance_id, error)
+        logger.warning("service %s: skipping the invalid record of %s: %s", service, instance_id, error)
         return None
     if one.status is not Status.UP:
         return None
@@ -92,7 +92,7 @@ def read_backend(key: str, value: bytes) -> Backend | None:
 
 
 def _split(address: str) -> tuple[str, int]:
-    """Return host and port of an address or URL. The host has no character that means something in a configuration."""
+    """Return the host and port of an address or URL. The host is safe to embed in a configuration file."""
     if "//" not in address:
         address = f"//[{address}]" if address.count(":") > 1 and "[" not in address else f"//{address}"
     try:

@@ -1,4 +1,4 @@
-"""``cron run``: many machines keep one crontab, and each time falls to one of them."""
+"""``cron run``: a distributed crontab. Each scheduled run executes on one machine."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.run_report import RunReport
 
 TAIL_BYTES = 2048
-"""The output that is kept of a run; the store has a hundred runs of each job."""
+"""How much output is stored per run. The store keeps 100 runs per job."""
 
 PUNCTUAL_SECONDS = 5.0
-"""So late a run may begin even with ``--catch-up 0``: no machine asks at the very moment."""
+"""Lateness allowed even with ``--catch-up 0``: no machine claims a run at the exact scheduled time."""
 
 _OVERLAPS: dict[str, Literal["skip", "wait", "allow"]] = {"skip": "skip", "wait": "wait", "allow": "allow"}
 
 
 def run(invocation: Invocation) -> None:
-    """Run the jobs of a crontab until a signal, or list them."""
+    """Run the jobs of a crontab until interrupted, or list them."""
     entries = _read(invocation)
     runner = CrontabRunner(invocation)
     if not invocation.flags.on("dry-run"):
@@ -53,7 +53,7 @@ def run(invocation: Invocation) -> None:
 
 def _read(invocation: Invocation) -> list[CrontabEntry]:
     if len(invocation.words) != 1:
-        raise bad_args("cron run takes one crontab file, or - for the standard input")
+        raise bad_args("cron run takes one crontab file, or - for standard input")
     (path,) = invocation.words
     try:
         crontab = Crontab(read_stream(invocation.stdin) if path == "-" else read_file(path))
@@ -67,20 +67,20 @@ def _read(invocation: Invocation) -> list[CrontabEntry]:
 
 
 class CrontabRunner:
-    """Runs jobs as the flags say.
+    """Runs the jobs of a crontab with the options from the command line.
 
     Raises:
-        CommandError: a flag is wrong.
+        CommandError: A flag is invalid.
     """
 
     def __init__(self, invocation: Invocation) -> None:
         flags = invocation.flags
         if flags.text("overlap") not in _OVERLAPS:
-            raise bad_args(f"--overlap {flags.text('overlap')}: give skip, wait or allow")
+            raise bad_args(f"--overlap {flags.text('overlap')}: expected skip, wait or allow")
         self._overlap = _OVERLAPS[flags.text("overlap")]
         self._late = max(seconds_of(invocation, "catch-up"), PUNCTUAL_SECONDS)
         if self._late > LATE_SECONDS_MAX:
-            raise bad_args(f"--catch-up: give {LATE_SECONDS_MAX / 3600:g}h at most")
+            raise bad_args(f"--catch-up: must be at most {LATE_SECONDS_MAX / 3600:g}h")
         self._retry, self._ttl = flags.on("retry"), flags.number("ttl")
         self._retry_delay = seconds_of(invocation, "retry-delay")
         self._timeout = seconds_of(invocation, "timeout") or None
@@ -92,7 +92,7 @@ class CrontabRunner:
         self._crons: dict[str, ProgramCron] = {}
 
     async def run(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
-        """Run the jobs, reloading the file at SIGHUP, until kvctl is to end; then wait for the runs in progress."""
+        """Run the jobs until shutdown, then wait for the runs in progress. SIGHUP reloads the file."""
         programs.stop_at(SIGQUIT)
         await first_of(programs.stopping.wait(), self._serve(entries, client, programs))
 
@@ -111,13 +111,13 @@ class CrontabRunner:
             raise failures.exceptions[0] from None
 
     async def _reload(self) -> list[CrontabEntry]:
-        """Return the jobs that the file has now; the current ones if it cannot be used."""
+        """Reread the file and return its jobs, or the current jobs if that fails."""
         try:
             if self._invocation.words == ["-"]:
                 raise bad_args("the standard input cannot be read again")
             entries = await asyncio.to_thread(_read, self._invocation)
         except (CommandError, InputTooLargeError) as error:
-            self._invocation.complain(f"the crontab was not reloaded, and its jobs stay as they were: {error}")
+            self._invocation.complain(f"failed to reload the crontab; keeping the current jobs: {error}")
             return list(self._entries.values())
         self._say(f"reloaded {self._invocation.words[0]}")
         return entries
@@ -133,7 +133,9 @@ class CrontabRunner:
         self._entries = wanted
         for name, entry in wanted.items():
             if name not in self._crons:
-                with warnings.catch_warnings(action="ignore", category=UserWarning):  # the crontab's notes have said it
+                with warnings.catch_warnings(
+                    action="ignore", category=UserWarning
+                ):  # already reported as a crontab note
                     self._crons[name] = ProgramCron(
                         client, name, entry.schedule, zone=entry.zone, late=self._late, retry=self._retry, ttl=self._ttl
                     )
@@ -167,7 +169,7 @@ class CrontabRunner:
         )
 
     async def _follow(self, child: Child, held: HeldRun, began: str) -> None:
-        """Wait for a program's end and report it, also after a cancellation."""
+        """Wait for a program to exit and report the result, even if cancelled."""
         try:
             with suppress(TimeoutError):  # it is stopped below, and reported as interrupted
                 await asyncio.wait_for(child.gone.wait(), self._timeout)

@@ -1,7 +1,7 @@
-"""The crontab of a user, as crontab(5) describes it: variables, and lines of a schedule and a command.
+"""Parser for user crontabs as in crontab(5): variable assignments, and lines with a schedule and a command.
 
-Beyond that, ``@every 90s`` is a schedule, and the comment ``# job: NAME`` names the next job. Machines share a job if
-it has the same name, so a name that is not given depends only on schedule and command, never on the place in the file.
+Extensions: ``@every 90s`` is a schedule, and the comment ``# job: NAME`` names the next job. Machines identify a job by
+name, so the default name depends only on the schedule and command, never on the position in the file.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ _SHELL_WORD = re.compile(
     r"[(\[{:.]$|[(/]|\w+=|(?:alias|builtin|case|cd|command|declare|echo|eval|exec|exit|export|false|for|hash|if|kill|let"
     r"|printf|read|set|shopt|source|test|time|trap|true|type|ulimit|umask|unset|until|wait|while)$"
 )
-"""What starts a command without being looked up in ``PATH``."""
+"""Shell syntax and builtins that can start a command without a ``PATH`` lookup."""
 
 
 @dataclass(frozen=True, slots=True)
 class CrontabEntry:
-    """One job.
+    """One job in a crontab.
 
     Attributes:
-        name: What it is called in the store.
+        name: The job's name in the store.
         schedule: A cron expression, or an interval in seconds.
-        zone: Where the expression's hours are.
-        command: For the shell.
-        stdin: What followed the first ``%``.
-        variables: Those set above its line.
+        zone: The time zone of the cron expression.
+        command: The shell command.
+        stdin: The text after the first ``%``.
+        variables: The variables set above the job's line.
     """
 
     name: str
@@ -53,19 +53,19 @@ class CrontabEntry:
     variables: dict[str, str]
 
     def times(self) -> Schedule:
-        """Return its times, or raise a ``ValueError`` if it has none."""
+        """Return the parsed schedule, or raise ``ValueError`` if it is invalid or never fires."""
         return Every(self.schedule) if isinstance(self.schedule, int) else CronExpression(self.schedule, self.zone)
 
 
 class Crontab:
-    """The jobs in the bytes of a file.
+    """A parsed crontab file.
 
     Attributes:
         entries: The jobs by name.
-        notes: What may not work as its author expects, each with the first line that it concerns.
+        notes: Warnings about likely mistakes, each with the first line it applies to.
 
     Raises:
-        ValueError: a line cannot be read, or there is no job.
+        ValueError: A line is invalid, or the file has no jobs.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -83,15 +83,15 @@ class Crontab:
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}{typographic_hint(text)}") from None
         if not self.entries:
-            raise ValueError("it has no jobs: write lines such as '0 3 * * * ./backup'")
+            raise ValueError("no jobs found: add lines such as '0 3 * * * ./backup'")
 
     def _note(self, text: str) -> None:
         self.notes.setdefault(text, self._number)
 
     def _read(self, line: str) -> None:
         if "\0" in line:
-            raise ValueError("it has a zero byte: save the file as plain text")
-        if not line or line.startswith("#"):  # a job that is commented out must not leave its name to the next
+            raise ValueError("unexpected NUL byte: save the file as plain text")
+        if not line or line.startswith("#"):  # the next job must not inherit a commented-out job's name
             self._name = named[1] if (named := _NAME.fullmatch(line)) else ""
             if _MEANT_AS_NAME.match(line):
                 self._name_line = self._number
@@ -110,7 +110,7 @@ class Crontab:
             try:
                 self._zone = ZoneInfo(value) if value not in ("", "UTC") else UTC
             except (ZoneInfoNotFoundError, ValueError, OSError):
-                raise ValueError(f"CRON_TZ={value}: no such time zone; give one such as Europe/Berlin") from None
+                raise ValueError(f"CRON_TZ={value}: no such time zone; use a name such as Europe/Berlin") from None
 
     def _add(self, schedule: str | int, text: str) -> None:
         command, stdin = _split_input(text)
@@ -119,15 +119,15 @@ class Crontab:
         self._name_line = 0
         name, self._name = self._name or _default_name(schedule, text), ""
         if name in self.entries:
-            raise ValueError(f"there is a job {name!r} already: put '# job: ANOTHER-NAME' above this one")
+            raise ValueError(f"duplicate job name {name!r}: put '# job: ANOTHER-NAME' above this one")
         self.entries[name] = entry = CrontabEntry(name, schedule, self._zone, command, stdin, dict(self._variables))
         if isinstance(times := entry.times(), CronExpression):
             if times.surprises:
-                self._note("a step is longer than its field, so it counts once: use a schedule such as @every 90m")
+                self._note("a step exceeds its field's range and matches only once: use a schedule such as @every 90m")
             if "CRON_TZ" not in self._variables and (time.timezone or time.daylight or "TZ" in self._variables):
                 self._note("times are in UTC, not in local time: set CRON_TZ above")
         if stdin:
-            self._note("what follows % is the command's input: write \\% for a percent sign")
+            self._note("text after % is the command's input: write \\% for a percent sign")
         if "\\\\" in command:
             self._note("a doubled backslash reaches the shell unchanged, but Debian's cron passes on a single one")
         if re.search(r"(?<![\\&])&\s*(#.*)?$", command):
@@ -135,14 +135,14 @@ class Crontab:
         self._check_user_column(command)
 
     def _check_user_column(self, command: str) -> None:
-        """Detect a line of ``/etc/cron.d``. Its user may not exist here, or may have the name of a program."""
+        """Detect the user column of ``/etc/cron.d``. The user may not exist here, or may share a program's name."""
         words = _USER_AND_COMMAND.match(command)
         first = command.split()[0]
         is_user = words is not None and _is_user(first) and self._is_command(words[1])
         if first == "root" or (is_user and not self._is_command(first)):
-            raise ValueError(f"take out the user {first!r}: all jobs run as the user of kvctl")
+            raise ValueError(f"remove the user {first!r}: all jobs run as the user of kvctl")
         if is_user or (words and not self._is_command(first)):
-            self._note(f"{first!r} is run as a program: if it is a user, take it out; otherwise check PATH")
+            self._note(f"{first!r} is run as a program: if it is a user, remove it; otherwise check PATH")
 
     def _is_command(self, word: str) -> bool:
         if sys.platform == "win32":  # cmd.exe has other builtins
@@ -166,30 +166,30 @@ def _split_line(line: str) -> tuple[str | int, str]:
     """Return the schedule and the rest of a job's line."""
     first = line.split()[0].lower()
     if first == "@reboot":
-        raise ValueError("@reboot is no time that machines share: leave this line to the machine's own cron")
+        raise ValueError("@reboot cannot be shared between machines: use the machine's own cron for this line")
     count = 2 if first == "@every" else 1 if first.startswith("@") else 5
     *fields, rest = line.split(maxsplit=count)
     if len(fields) < count or rest.startswith(("#", "%")):
-        raise ValueError("give minute, hour, day, month, weekday and a command, or NAME=value")
+        raise ValueError("expected minute, hour, day, month, weekday and a command, or NAME=value")
     if _SCHEDULE_FIELD.fullmatch(rest.split()[0]):
-        raise ValueError("the schedule has too many fields: take out seconds and year, or use one such as @every 30s")
+        raise ValueError("the schedule has too many fields: remove seconds and year, or use a form such as @every 30s")
     if first != "@every":
         return " ".join(fields).lower(), rest
     if not (interval := _INTERVAL.fullmatch(fields[1])):
-        raise ValueError(f"@every {fields[1]}: give an interval such as 30s or 1h30m")
+        raise ValueError(f"@every {fields[1]}: expected an interval such as 30s or 1h30m")
     hours, minutes, seconds = map(int, interval.groups("0"))
     return hours * 3600 + minutes * 60 + seconds, rest
 
 
 def _split_input(text: str) -> tuple[str, str]:
-    """Return the command and its input: a ``%`` without a backslash ends a line."""
+    """Split a command from its input. An unescaped ``%`` is a newline."""
     lines = re.sub(r"\\.|%", lambda found: {"%": "\n", "\\%": "%"}.get(found[0], found[0]), text)
     command, _, stdin = lines.partition("\n")
     return command, stdin.removesuffix("\n") + "\n" if stdin else ""
 
 
 def _default_name(schedule: str | int, text: str) -> str:
-    """Return the program's name and a hash. Releases run side by side, so this must never change."""
+    """Return the program name plus a hash. This must never change, because releases run side by side."""
     words = text.split()
     program = re.sub(r"[^A-Za-z0-9_.-]", "", re.split(r"[%;|&<>]", words[0])[0].rpartition("/")[2]).strip(".-")
     digest = hashlib.sha256(" ".join([str(schedule), *words]).encode()).hexdigest()

@@ -1,8 +1,8 @@
-"""``env``: a program with settings as its environment, restarted when they change.
+"""``env``: runs a program with settings as environment variables, and restarts it when they change.
 
-Machines restart in turn, under the lock ``<key>@restart``, and each keeps the lock until its program has proved itself.
-One whose program fails with the new settings goes back to the old ones, and keeps the lock until they work
-again, so a bad change or a slow start never takes all down.
+Machines restart one at a time under the lock ``<key>@restart``, and each holds the lock until its program is healthy.
+If the program fails with the new settings, the machine rolls back and holds the lock until the old settings work again,
+so a bad change or a slow start never takes down every instance.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ logger = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
     Setting = Any
-else:  # any value, declared as text so that YAML's 1.10 and no reach the program as written
+else:  # any value, declared as a string so that YAML's 1.10 and no reach the program verbatim
     _Scalar = Annotated[Any, pydantic.WithJsonSchema({"type": "string"})]
     Setting = TypeAliasType("Setting", "_Scalar | dict[str, Setting]")
 
 Variables = pydantic.RootModel[dict[str, Setting]]
 
 BURST_WAITS_MAX = 5
-"""Changes that go on and on are applied after so many times ``--wait``."""
+"""Maximum debounce delay under continuous changes, as a multiple of ``--wait``."""
 
 
 def run(invocation: Invocation) -> None:
-    """Run the program; without one, print the variables for a shell."""
+    """Run the program, or print the variables as shell exports if there is none."""
     names, program = split_program(invocation)
     if len(names) != 1 or not names[0].rstrip("/"):
         raise bad_args("env takes a key or prefix and, after --, a program: kvctl env app/prod --upcase -- ./server")
@@ -75,11 +75,11 @@ def run(invocation: Invocation) -> None:
 
 
 async def _open(invocation: Invocation, client: Client) -> HotConfig[Variables]:
-    """Return the open configuration: the document at the key if there is one, else the keys below it."""
+    """Open the configuration: the document at the key if there is one, otherwise the keys under it."""
     flags, name = invocation.flags, invocation.words[0]
     key, wait = name.rstrip("/"), seconds_of(invocation, "wait")
     if flags.text("format") not in ("", "json", "yaml", "toml"):
-        raise bad_args(f"--format {flags.text('format')}: give json, yaml or toml")
+        raise bad_args(f"--format {flags.text('format')}: expected json, yaml or toml")
 
     class Environment(Variables):
         @pydantic.field_validator("root")
@@ -92,7 +92,7 @@ async def _open(invocation: Invocation, client: Client) -> HotConfig[Variables]:
     tree = name != key or await client.get(key) is None
     if tree and not len(await client.range(f"{key}/", prefix=True, keys_only=True, limit=1)):
         raise ConfigInvalidError(
-            f"there are no settings at or below {key}: store some, or check --namespace", reason="it does not exist"
+            f"no settings found at or under {key}: store some, or check --namespace", reason="it does not exist"
         )
     config: HotConfig[Variables] = HotConfig(
         client,
@@ -122,13 +122,13 @@ class Restarter:
         self._kill_after = seconds_of(invocation, "kill-after")
         self._check_text = flags.text("check")
         self._check_seconds = seconds_of(invocation, "check-timeout", zero=False)
-        self._check({})  # a mistake in it is told now, not at the first restart
+        self._check({})  # fail on an invalid --check now, not at the first restart
         self._lock = Lock(client, f"{invocation.words[0].rstrip('/')}@restart", on_lost="event")
         self._readiness = ReadinessListener(invocation.environ)
         self._working: dict[str, str] = {}
 
     async def run(self, config: HotConfig[Variables]) -> ProgramExit:
-        """Return how the program ended, by itself or by a signal."""
+        """Run the program until it exits or is stopped by a signal, and return its exit status."""
         self._working = config.current.root
         if not self._follows:
             return await (await self._start(self._working)).wait()
@@ -146,11 +146,11 @@ class Restarter:
 
     @asynccontextmanager
     async def _turn(self, config: HotConfig[Variables], tried: Variables, child: Child) -> AsyncIterator[None]:
-        """Enter when there are other settings and no other machine restarts, or when all is over."""
+        """Enter once the settings have changed and the restart lock is held, or on exit or shutdown."""
 
         async def take() -> None:
             await config.wait_for(lambda current: current != tried)
-            retry = Retry(logger, "the restart waits for its turn", level=logging.WARNING)
+            retry = Retry(logger, "waiting for the restart lock", level=logging.WARNING)
             while self._lock.held is None:
                 try:
                     await self._lock.acquire()
@@ -165,7 +165,7 @@ class Restarter:
                 await self._lock.release()
 
     async def _roll_out(self, child: Child, config: HotConfig[Variables]) -> tuple[Child, Variables]:
-        """Return the program that runs instead, once the next machine may restart; and the settings tried last."""
+        """Restart the program. Once the next machine may proceed, return the new child and the last settings tried."""
         tried = config.current
         while tried.root != self._working and not self._programs.stopping.is_set():
             version = config.version
@@ -183,19 +183,19 @@ class Restarter:
                 self._working = tried.root
                 break
             logger.warning(
-                "%s fails with version %d (%s); going back to the settings before", child.name, version, problem
+                "%s failed with version %d (%s); rolling back to the previous settings", child.name, version, problem
             )
             await child.close()
             child = await self._roll_back(config, tried)
             if config.current == tried:
                 break
-            tried = config.current  # this machine may be down, so it goes first again
+            tried = config.current  # this machine may be down, so it tries the newer settings first
         return child, tried
 
     async def _roll_back(self, config: HotConfig[Variables], failed: Variables) -> Child:
-        """Return the program with the previous settings, when it works or newer settings are to be tried instead.
+        """Start the program with the previous settings. Return it once it is healthy or newer settings arrive.
 
-        There is no time limit, and it is started again if it fails: the next machine would fare no better.
+        Retries without a time limit, because the next machine would fail too.
         """
 
         def is_newer(settings: Variables) -> bool:
@@ -240,11 +240,11 @@ class Restarter:
                 while self._readiness.is_pending or (check is not None and not await check.passes()):
                     await retry.backoff()
             await asyncio.sleep(self._settle)
-            if not self._readiness.is_pending:  # otherwise a kvctl run has reported only now
+            if not self._readiness.is_pending:  # otherwise a kvctl run has only just reported that it is starting
                 return
 
     async def _problem_of(self, child: Child, variables: dict[str, str]) -> str:
-        """Wait until a program has proved itself; return what is wrong with it, empty if nothing is."""
+        """Wait until a program is healthy. Return the reason if it fails, otherwise an empty string."""
         try:
             await first_of(
                 self._prove(variables, self._start_seconds), child.gone.wait(), self._programs.stopping.wait()

@@ -1,4 +1,4 @@
-"""Health checks from outside a program: an HTTP request, a TCP connection, or a command."""
+"""External health checks: an HTTP request, a TCP connection or a command."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ OUTPUT_BYTES = 300
 """How much of a failed command's output is shown."""
 
 STARTING_SECONDS = 5.0
-"""For how long a check that never passed fails without a word: the program is starting."""
+"""Startup grace period, during which failures of a check that has never passed are not logged."""
 
 
 class OutsideCheck:
-    """What ``--check`` says. The reason of a failure is logged when it is a new one.
+    """The health check specified by ``--check``. A failure is logged only if its reason has changed.
 
     Args:
-        text: A URL, ``tcp``, or a command for the shell.
-        address: What ``tcp`` connects to.
-        seconds: How long one check may take.
-        programs: Runs the command.
-        environ: More variables for the command.
+        text: A URL, ``tcp``, or a shell command.
+        address: The address that ``tcp`` connects to.
+        seconds: The timeout for each check.
+        programs: The supervisor that runs the command.
+        environ: Additional environment variables for the command.
 
     Raises:
-        CommandError: the text makes no sense.
+        CommandError: ``text`` is not a valid check.
     """
 
     def __init__(self, text: str, address: str, seconds: float, programs: Supervisor, environ: Mapping[str, str]):
@@ -55,19 +55,19 @@ class OutsideCheck:
             async with asyncio.timeout(self._seconds):
                 problem = await self._problem()
         except TimeoutError:
-            problem = f"no answer in {self._seconds:g} s"
+            problem = f"timed out after {self._seconds:g} s"
         except OSError as error:
             problem = str(error) or type(error).__name__
         if not problem:
             self._quiet_until, self._told = 0.0, ""
         elif problem != self._told and now() >= self._quiet_until:
             self._told = problem
-            logger.warning("--check does not pass: %s", problem)
+            logger.warning("--check failed: %s", problem)
         return not problem
 
 
 def _network_check(text: str, seconds: float) -> Callable[[], Awaitable[str]]:
-    """Return a function that returns what is wrong at a URL, empty if nothing is."""
+    """Return a function that probes a URL and returns the failure reason, or an empty string on success."""
     try:
         url = urlsplit(text)
         host, port = url.hostname, url.port
@@ -77,7 +77,7 @@ def _network_check(text: str, seconds: float) -> Callable[[], Awaitable[str]]:
         return partial(_connect, host, port)
     if url.scheme in ("http", "https") and host:
         return partial(_request, url.geturl(), seconds)
-    raise bad_args(f"--check {text}: give http://HOST:PORT/PATH, https://..., tcp://HOST:PORT or a command")
+    raise bad_args(f"--check {text}: expected http://HOST:PORT/PATH, https://..., tcp://HOST:PORT or a command")
 
 
 async def _connect(host: str, port: int) -> str:

@@ -1,4 +1,4 @@
-"""``once run``: of all who call it with one name, one runs the program; the others wait for its success."""
+"""``once run``: one of the callers with the same name runs the program; the others wait for it to succeed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from recipes.jobs.once.once import NotBegunError, Once
 
 
 class NotDoneError(Exception):
-    """The program failed or was interrupted; the text goes into the record."""
+    """The program failed or was interrupted. The message is stored in the record."""
 
     def __init__(self, ended: ProgramExit) -> None:
         super().__init__(f"{'interrupted, ' if ended.lost or ended.stopped else ''}exit code {ended.code}")
@@ -33,11 +33,11 @@ class ProgramOnce:
         self._has_begun = False
 
     async def run(self, programs: Supervisor, program: list[str], kill_after: float) -> bool:
-        """Return whether the program ran here; if not, the work was done already.
+        """Return True if the program ran here, or False if the work was already done.
 
         Raises:
-            NotDoneError: it ran without success.
-            CommandError: it cannot start, or a signal ended the waiting.
+            NotDoneError: The program ran but did not succeed.
+            CommandError: The program cannot be started, or a signal interrupted the wait.
         """
         await first_of(self._work(programs, program, kill_after), self._end_waiting(programs))
         return self._has_begun
@@ -52,7 +52,7 @@ class ProgramOnce:
                     ended = await programs.run(program, held=once.held, kill_after=kill_after)
                 except ProgramStartError as error:
                     failure = error
-                    raise NotBegunError from error  # so a typing mistake needs no --retry
+                    raise NotBegunError from error  # so that a typo does not require --retry
                 if ended.status or ended.lost or ended.stopped:
                     raise NotDoneError(ended)
                 return
@@ -60,7 +60,7 @@ class ProgramOnce:
 
     async def _end_waiting(self, programs: Supervisor) -> None:
         await programs.stopping.wait()
-        if self._has_begun:  # the signal is the program's, and its end is still to be recorded
+        if self._has_begun:  # the signal goes to the program, whose exit must still be recorded
             await asyncio.Event().wait()
         raise StoppedBySignalError(programs.stop_signal)
 
@@ -69,7 +69,7 @@ def run(invocation: Invocation) -> None:
     """Run a program unless its work is done. The exit code is 0 only if the work is done afterwards."""
     names, program = split_program(invocation)
     if len(names) != 1 or not program:
-        raise bad_args("give a name and a program: once run <name> -- <program> [argument...]")
+        raise bad_args("expected a name and a program: once run <name> -- <program> [argument...]")
     name, flags = names[0], invocation.flags
     keep, kill_after = seconds_of(invocation, "keep") or None, seconds_of(invocation, "kill-after")
     timeout = seconds_of(invocation, "timeout", zero=False) if "timeout" in flags.given else None
@@ -85,15 +85,15 @@ def run(invocation: Invocation) -> None:
         except UnfinishedError:
             raise CommandError(
                 EXIT_KVCTL_FAILED,
-                f'{name!r} was begun and not finished ("kvctl once {shlex.quote(name)}" says where):\n'
-                "see what it left behind, then repeat it with --retry",
+                f'{name!r} was started but not finished ("kvctl once {shlex.quote(name)}" shows where):\n'
+                "check for partial results, then rerun with --retry",
             ) from None
 
     try:
         if not supervised(invocation, work):
-            invocation.complain(f"{name!r} is done already")
+            invocation.complain(f"{name!r} is already done")
     except NotDoneError as error:
         if not error.ended.lost:
             error.ended.pass_on()
-        why = "its lock was lost" if error.ended.lost else "its program was told to end"
-        raise CommandError(EXIT_KVCTL_FAILED, f"{name!r} does not count as done: {why}") from None
+        why = "its lock was lost" if error.ended.lost else "its program was stopped"
+        raise CommandError(EXIT_KVCTL_FAILED, f"{name!r} was not marked as done: {why}") from None

@@ -1,4 +1,4 @@
-"""``queue push`` and ``topics publish``: an argument or the standard input is stored byte for byte."""
+"""``queue push`` and ``topics publish``: store an argument or standard input byte for byte."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from recipes.pubsub.topic import MESSAGE_BYTES_MAX, Topic
 
 
 def push(invocation: Invocation) -> None:
-    """Put an item, and print its id."""
+    """Enqueue an item and print its ID."""
     flags, delay = invocation.flags, seconds_of(invocation, "delay")
     name, value = _name_and_value(invocation)
 
@@ -46,12 +46,12 @@ def publish(invocation: Invocation) -> None:
 
 
 def _id(invocation: Invocation) -> str | None:
-    """Return ``--id``. Lists show it as JSON, which has no way to write other bytes than UTF-8."""
+    """Return ``--id``. It must be UTF-8, because list commands print it as JSON."""
     text = invocation.flags.text("id")
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise bad_args(f"--id {text!r}: give UTF-8 text") from None
+        raise bad_args(f"--id {text!r}: must be valid UTF-8") from None
     return text or None
 
 
@@ -59,11 +59,11 @@ def _name_and_value(invocation: Invocation) -> tuple[str, bytes]:
     if len(invocation.words) == 2:
         value = invocation.args[1]
     elif len(invocation.words) != 1:
-        raise bad_args(f"give a name and one value: {invocation.command.use_line}")
-    elif not (value := invocation.stdin.read(MESSAGE_BYTES_MAX + 1)):  # the command before the pipe may have failed
-        raise bad_args("standard input is empty; to send an empty value, give '' as an argument")
+        raise bad_args(f"expected a name and one value: {invocation.command.use_line}")
+    elif not (value := invocation.stdin.read(MESSAGE_BYTES_MAX + 1)):  # the upstream command may have failed
+        raise bad_args("standard input is empty; to send an empty value, pass '' as an argument")
     if len(value) > MESSAGE_BYTES_MAX:
-        raise bad_args(f"the value has more than {MESSAGE_BYTES_MAX} bytes; store it elsewhere and send where it is")
+        raise bad_args(f"the value exceeds {MESSAGE_BYTES_MAX} bytes; store it elsewhere and send a reference")
     return invocation.words[0], value
 
 
@@ -73,7 +73,8 @@ def _send_and_print(invocation: Invocation, field: str, send: Callable[[Client],
             return await send(client)
         except OutcomeUnknownError as error:
             raise CommandError(
-                EXIT_ERROR, f"{error.message}; to store it once, repeat the command with --id {shlex.quote(error.id)}"
+                EXIT_ERROR,
+                f"{error.message}; to avoid a duplicate, retry the command with --id {shlex.quote(error.id)}",
             ) from None
 
     result = connected(invocation, attempt)

@@ -1,4 +1,4 @@
-"""How ``kvctl run`` tells an enclosing ``kvctl env`` that its instance is registered.
+"""Readiness protocol: ``kvctl run`` notifies an enclosing ``kvctl env`` that its instance is registered.
 
 It sends datagrams over loopback, ``<token> <pid> starting`` and ``<token> <pid> ready``. Port and token are in the
 environment, so this works through wrapper scripts, as another user, and on a read-only file system.
@@ -48,7 +48,7 @@ class ReadinessListener(asyncio.DatagramProtocol):
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
-        """Receive reports during the body."""
+        """Receive reports for the duration of the block."""
         with ExitStack() as opened:
             try:
                 transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, (LOOPBACK, 0))

@@ -1,7 +1,7 @@
-"""The IP addresses of instances that register with a host name, kept current in the background.
+"""Resolves the host names of instances, and refreshes their IP addresses in the background.
 
-Lookups use the system's resolver, on threads of their own, so a name that is unknown or slow does not delay the others.
-A name loses its addresses when the resolver says that it has none, but not when the resolver is unreachable.
+Lookups run the system resolver in dedicated threads, so an unknown or slow name does not delay the others. Cached
+addresses are dropped when the resolver reports that a name has none, but kept when the resolver is unreachable.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 logger = logging.getLogger(__name__)
 
 REFRESH_SECONDS = 10.0
-"""Between two lookups of an instance's host name: the system's resolver does not report a TTL."""
+"""Interval between lookups of an instance's host name. The system resolver does not report a TTL."""
 
 LOOKUPS_MAX = 64
-"""Concurrent lookups of host names; each occupies a thread."""
+"""Maximum concurrent host name lookups. Each occupies a thread."""
 
 IpAddress = IPv4Address | IPv6Address
 
@@ -27,7 +27,7 @@ _NO_ADDRESS = {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAM
 
 
 def parse_ip(host: str) -> IpAddress | None:
-    """Return the address if the host is one, and None if it is a name."""
+    """Parse a host as an IP address. Return None if it is a name."""
     try:
         return ip_address(host)
     except ValueError:
@@ -35,7 +35,7 @@ def parse_ip(host: str) -> IpAddress | None:
 
 
 class HostResolver:
-    """Follows host names.
+    """Tracks the IP addresses of host names.
 
     Args:
         on_change: Called when the addresses of a name have changed.
@@ -52,7 +52,7 @@ class HostResolver:
         return [address] if (address := parse_ip(host)) else self._addresses.get(host, [])
 
     def follow(self, hosts: Iterable[str]) -> list[asyncio.Future[None]]:
-        """Start following hosts. Return a future for each new name, which is done after its first lookup."""
+        """Start tracking hosts. Return a future for each new name that completes after its first lookup."""
         started = []
         for host in hosts:
             if host and host not in self._tasks and not parse_ip(host):
@@ -61,13 +61,13 @@ class HostResolver:
         return started
 
     def keep_only(self, hosts: Collection[str]) -> None:
-        """Stop following all other hosts."""
+        """Stop tracking all other hosts."""
         for host in self._tasks.keys() - hosts:
             self._tasks.pop(host).cancel()
             self._addresses.pop(host, None)
 
     def close(self) -> None:
-        """Stop following, without waiting for lookups in flight."""
+        """Stop tracking, without waiting for lookups in flight."""
         self.keep_only(())
         self._threads.shutdown(wait=False, cancel_futures=True)
 
@@ -81,7 +81,7 @@ class HostResolver:
             except (OSError, ValueError) as error:  # ValueError: not a valid name
                 if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESS:
                     found = []
-                outcome = "its last addresses stay in use" if found else "it is left out"
+                outcome = "keeping its last known addresses" if found else "skipping it"
                 if outcome != logged:
                     logger.warning("cannot resolve the host %r (%s): %s", host, error, outcome)
                 logged = outcome

@@ -1,6 +1,6 @@
-"""``run`` and ``register``: an instance of a service, registered on behalf of a program that knows nothing of that.
+"""``run`` and ``register``: register a service instance on behalf of an unmodified program.
 
-The program never depends on the servers: it starts and goes on without them, and is registered when they answer.
+The program never depends on the cluster: it starts and runs during an outage, and is registered afterwards.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ logger = logging.getLogger(__name__)
 
 PORT_MAX = 65535
 CHECK_SHARE_MAX = 0.9
-"""The share of the interval that a check may take: at the whole the recipe gives it up, and no reason is told."""
+"""Maximum check timeout as a fraction of the interval. At 1, the recipe would cancel it without logging a reason."""
 
 
 def run(invocation: Invocation) -> None:
-    """Run a program, registered while it runs."""
+    """Run a program and keep it registered until it exits."""
     names, program = split_program(invocation)
     if len(names) != 1 or not program:
         raise bad_args("run takes a service and, after --, a program: kvctl run web --port 8080 -- ./server")
@@ -52,7 +52,7 @@ def run(invocation: Invocation) -> None:
             child = await programs.start(words, environ=environ, kill_after=kill_after)
             ready = partial(notify, invocation.environ, "ready")
             await first_of(announcer.run(ready), child.gone.wait(), programs.stopping.wait())
-            if programs.stop_signal != signal.SIGINT:  # which the program has got already
+            if programs.stop_signal != signal.SIGINT:  # the program has already received SIGINT
                 if not child.gone.is_set():
                     await first_of(child.gone.wait(), announcer.drain(drain))
                 child.stop()
@@ -62,11 +62,11 @@ def run(invocation: Invocation) -> None:
 
 
 def register(invocation: Invocation) -> None:
-    """Keep something registered that runs elsewhere, until a signal."""
+    """Keep an external instance registered until interrupted."""
     if len(invocation.words) != 1:
         raise bad_args("register takes one service: kvctl register db --address 10.0.0.5:5432 --check tcp")
     if "port" in invocation.flags.given and not invocation.flags.number("port"):
-        raise bad_args("--port 0: give the port on which the instance listens")
+        raise bad_args("--port 0: specify the port that the instance listens on")
     address, environ = _address(invocation)
     drain = seconds_of(invocation, "drain")
 
@@ -80,10 +80,10 @@ def register(invocation: Invocation) -> None:
 
 
 class _Announcer:
-    """Keeps an instance registered; without an address, as soon as this machine's own is known.
+    """Keeps an instance registered. Without an address, it first waits until the local address is known.
 
     Raises:
-        CommandError: a flag is wrong.
+        CommandError: A flag is invalid.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class _Announcer:
         await asyncio.Future()
 
     async def drain(self, seconds: float) -> None:
-        """Ask for no more calls, and give the callers time to hear of it."""
+        """Mark the instance as draining, and wait for callers to notice."""
         # Callers can see the record before the response to its put has arrived.
         if self._registration.registrations > 0 or self._registration.session is not None:
             with suppress(TimeoutError):
@@ -122,7 +122,7 @@ class _Announcer:
 def _registration(
     invocation: Invocation, client: Client, programs: Supervisor, address: str, environ: Mapping[str, str]
 ) -> Registration:
-    """Return the registration that the flags describe, not yet open."""
+    """Return an unopened registration built from the flags."""
     flags = invocation.flags
     interval = seconds_of(invocation, "check-interval", zero=False)
     check = None
@@ -132,7 +132,7 @@ def _registration(
     try:
         weight = float(flags.text("weight"))
     except ValueError:
-        raise bad_args(f"--weight {flags.text('weight')}: give a number above 0") from None
+        raise bad_args(f"--weight {flags.text('weight')}: expected a positive number") from None
     return Registry(client, format=format_of(flags.text("format"))).register(  # type: ignore[arg-type]
         invocation.words[0],
         address,
@@ -154,16 +154,16 @@ def _with_port(text: str, environ: Mapping[str, str]) -> str:
 
 
 def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
-    """Return the address to register, empty for this machine's own; and with ``--port``, the program's variable."""
+    """Return the address to register (empty to auto-detect) and, with ``--port``, the ``PORT`` variable."""
     host, port = invocation.flags.text("address"), invocation.flags.number("port")
     if "port" not in invocation.flags.given:
         if not host:
-            raise bad_args("say where the instance is: --port 8080 on this machine, or --address 10.0.0.5:8080")
+            raise bad_args("an address is required: use --port 8080 for this machine, or --address 10.0.0.5:8080")
         return host, {}
     if not 0 <= port <= PORT_MAX:
-        raise bad_args(f"--port {port}: give a port up to {PORT_MAX}, or 0 for any free one")
+        raise bad_args(f"--port {port}: expected a port up to {PORT_MAX}, or 0 to pick a free one")
     if host.count(":") == 1 or "]:" in host or "/" in host:
-        raise bad_args(f"--address {host}: beside --port, give the host alone")
+        raise bad_args(f"--address {host}: with --port, specify only the host")
     if not port:
         with socket.socket() as probe:
             probe.bind(("", 0))
@@ -176,7 +176,7 @@ def _joined(host: str, port: str) -> str:
 
 
 async def _own_host(invocation: Invocation) -> str:
-    """Return the IP address from which this machine reaches the servers; wait until their names resolve."""
+    """Return the local IP address used to reach the cluster. Retries until the endpoints resolve."""
     endpoints = parse_endpoints(invocation.flags.texts("endpoints"))
     retry = Retry(logger, "not registered yet", level=logging.WARNING)
     while True:
@@ -186,15 +186,15 @@ async def _own_host(invocation: Invocation) -> str:
             await retry.backoff(error)
             continue
         if host == LOOPBACK:
-            invocation.complain("registering 127.0.0.1, which only this machine can call; --address names another host")
+            invocation.complain("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
         return host
 
 
 def _source_host(endpoints: Sequence[Endpoint]) -> str:
-    """Return this machine's address on the route to a server; loopback only if all are reached that way.
+    """Return the source address of the route to a server. It is loopback only if all servers are local.
 
     Raises:
-        OSError: a name does not resolve or there is no route, and no other server gives an address.
+        OSError: An endpoint cannot be resolved or routed, and no other endpoint yields an address.
     """
     failure = None
     for endpoint in endpoints:
@@ -210,5 +210,5 @@ def _source_host(endpoints: Sequence[Endpoint]) -> str:
         if not ipaddress.ip_address(host).is_loopback:
             return host
     if failure is not None:
-        raise OSError(f"without --address, this machine's address needs a route to the servers ({failure})")
+        raise OSError(f"cannot detect the local address without a route to the cluster; use --address ({failure})")
     return LOOPBACK

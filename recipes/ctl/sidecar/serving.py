@@ -1,4 +1,4 @@
-"""What ``template`` and ``dns`` share as commands: an optional library, waiting for the servers, ending on a signal."""
+"""Helpers for ``template`` and ``dns``: optional dependencies, waiting for the cluster, and signal handling."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 def require(module: str, package: str, extra: str) -> None:
-    """Raise a :class:`CommandError` that says what to install, unless a module is there."""
+    """Raise a :class:`CommandError` with installation instructions if a module is missing."""
     if find_spec(module) is None:
         raise CommandError(
             EXIT_ERROR, f"this command needs the package {package}: pip install {package}, or the extra [{extra}]"
@@ -29,18 +29,18 @@ def require(module: str, package: str, extra: str) -> None:
 
 
 async def when_reachable(work: Callable[[], Awaitable[T]]) -> T:
-    """Return the result of ``work()``, which is tried again as long as no server answers."""
-    return await Retry(logger, "waiting for the servers", level=logging.WARNING).call(work)
+    """Return the result of ``work()``, retrying while the cluster is unreachable."""
+    return await Retry(logger, "waiting for the cluster", level=logging.WARNING).call(work)
 
 
 def on_hangup(callback: Callable[[], object]) -> None:
-    """Have the loop call back at SIGHUP, where this thread can get one."""
+    """Register a SIGHUP handler on the event loop, if this thread can receive signals."""
     if sys.platform != "win32" and threading.current_thread() is threading.main_thread():
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, callback)
 
 
 async def until_stopped(work: Coroutine[None, None, T]) -> T | None:
-    """Return the result of the work; None if SIGINT, SIGTERM or SIGQUIT cancelled it."""
+    """Return the result of ``work``, or None if SIGINT, SIGTERM or SIGQUIT cancelled it."""
     task = asyncio.create_task(work)
     if threading.current_thread() is threading.main_thread():
         on_stop_signals(lambda _: task.cancel(), sigquit=True)

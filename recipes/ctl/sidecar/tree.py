@@ -1,46 +1,46 @@
-"""The commands by which programs take part that know nothing of the recipes."""
+"""Declares the sidecar commands, for programs that do not use the library."""
 
 from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, STOP_SIGNAL, Flag
 
-SIDECARS = "Beside any program"
+SIDECARS = "Sidecar commands"
 
 _SECOND = 1_000_000_000
-_NAMESPACE = Flag("namespace", "", "what the application's client puts in front of every key")
+_NAMESPACE = Flag("namespace", "", "key prefix of the application's client")
 
-_CHECK_TIMEOUT = Flag("check-timeout", 2 * _SECOND, "how long one check may take", kind=DURATION)
+_CHECK_TIMEOUT = Flag("check-timeout", 2 * _SECOND, "timeout for each health check", kind=DURATION)
 _INSTANCE = (
     _NAMESPACE,
-    Flag("address", "", "where callers find the instance; beside --port, the host alone"),
-    Flag("id", "", "the instance's id (a random one when not given)"),
-    Flag("tag", [], "words to choose the instance by", kind=SLICE),
-    Flag("meta", [], "texts about the instance, name=value,...", kind=SLICE),
-    Flag("weight", "1", "its share of the calls"),
-    Flag("version", "", "the version of its software"),
-    Flag("format", "native", "how the record is written: native, grpc-naming or skydns"),
-    Flag("ttl", 10, "seconds after which it is taken out when kvctl or the machine dies"),
-    Flag("check", "", "a URL that must answer 2xx, tcp, tcp://HOST:PORT, or a shell command"),
-    Flag("check-interval", 10 * _SECOND, "the pause between two checks", kind=DURATION),
+    Flag("address", "", "address to advertise; with --port, only the host"),
+    Flag("id", "", "instance ID (default: random)"),
+    Flag("tag", [], "tags for selecting the instance", kind=SLICE),
+    Flag("meta", [], "key-value labels (name=value,...)", kind=SLICE),
+    Flag("weight", "1", "load-balancing weight"),
+    Flag("version", "", "software version of the instance"),
+    Flag("format", "native", "record format: native, grpc-naming or skydns"),
+    Flag("ttl", 10, "seconds until the instance is deregistered if kvctl or the machine dies"),
+    Flag("check", "", "health check: a URL that must return 2xx, tcp, tcp://HOST:PORT, or a shell command"),
+    Flag("check-interval", 10 * _SECOND, "interval between health checks", kind=DURATION),
     _CHECK_TIMEOUT,
-    Flag("check-failures", 3, "failed checks in a row that take the instance out"),
+    Flag("check-failures", 3, "consecutive failed checks after which the instance is taken out of service"),
 )
 _DRAIN = "how long the instance is marked as draining after SIGTERM"
 
-_RUN_LONG = """Runs a program, and keeps it registered while it runs and passes its check.
+_RUN_LONG = """Runs a program and keeps it registered while it is running and passes its health check.
 
 $ kvctl run web --port 8080 --check http://127.0.0.1:8080/health -- ./server
 
-At SIGTERM the instance leaves the service first; the program gets the signal after --drain."""
+On SIGTERM the instance is drained first; the program receives the signal after --drain."""
 
-_ENV_LONG = """Runs a program with the configuration at the key, or else the keys below it, as its
-environment. After a change, machines restart it one at a time. Without a program the
-variables are printed for a shell.
+_ENV_LONG = """Runs a program with environment variables from the configuration at the key, or else from the
+keys under it. A change triggers a rolling restart, one machine at a time. Without a program,
+prints the variables as shell exports.
 
 $ kvctl env app/prod --upcase -- ./server"""
 
-_TEMPLATE_LONG = """Writes each FILE from its Jinja2 TEMPLATE, and again when what that reads has changed, or at SIGHUP.
+_TEMPLATE_LONG = """Renders each Jinja2 TEMPLATE to its FILE, and again when its data changes or on SIGHUP.
 
 $ kvctl template web.j2:/etc/nginx/conf.d/web.conf --check 'nginx -t' --reload 'nginx -s reload'
 
@@ -50,18 +50,18 @@ Functions: service(NAME[, TAG]), services(), key(NAME[, DEFAULT]), ls(FOLDER), t
 env(NAME[, DEFAULT]), resolve(HOST). Filters: from_json, to_json, from_yaml, to_yaml, split_url,
 scale_weights(MAX).
 
-A failed check or reload puts the old file back, and is retried. During an outage, files stay."""
+A failed check or reload restores the old file and is retried. Files are kept during an outage."""
 
-_DNS_LONG = """Answers A, AAAA, SRV and TXT questions for SERVICE.service.kv, TAG.SERVICE.service.kv and
-_SERVICE._tcp.service.kv with the instances that want calls; from memory, so also while the
-servers are away.
+_DNS_LONG = """Answers A, AAAA, SRV and TXT queries for SERVICE.service.kv, TAG.SERVICE.service.kv and
+_SERVICE._tcp.service.kv with the instances that are up. Responses are served from memory, so
+DNS keeps working while the cluster is unreachable.
 
 $ kvctl dns &
 $ dig @127.0.0.1 -p 8600 web.service.kv SRV"""
 
 
 def sidecar_commands() -> tuple[Command, ...]:
-    """Declare them."""
+    """Declare the sidecar commands."""
     return (
         Command(
             "run <service> -- <program> [argument...]",
@@ -69,7 +69,7 @@ def sidecar_commands() -> tuple[Command, ...]:
             "recipes.ctl.sidecar.service:run",
             flags=(
                 *_INSTANCE,
-                Flag("port", 0, "the program's port, also as $PORT and {port}; --port 0 for any free one"),
+                Flag("port", 0, "the program's port, passed as $PORT and {port}; 0 picks a free port"),
                 Flag("drain", 12 * _SECOND, _DRAIN, kind=DURATION),  # a template's --max-wait, and its reload
                 KILL_AFTER,
                 STOP_SIGNAL,
@@ -79,27 +79,27 @@ def sidecar_commands() -> tuple[Command, ...]:
         ),
         Command(
             "register <service>",
-            "Keeps an instance registered that runs elsewhere, until a signal",
+            "Keeps an external instance registered until interrupted",
             "recipes.ctl.sidecar.service:register",
             flags=(*_INSTANCE, Flag("port", 0, "the instance's port"), Flag("drain", 0, _DRAIN, kind=DURATION)),
             group=SIDECARS,
         ),
         Command(
             "env <key> [-- <program> [argument...]]",
-            "Runs a program with settings as its environment",
+            "Runs a program with environment variables from the store",
             "recipes.ctl.sidecar.env:run",
             flags=(
                 _NAMESPACE,
-                Flag("upcase", False, "write the names in capitals"),
-                Flag("name-prefix", "", "what every name begins with"),
-                Flag("format", "", "json, yaml or toml (by the key's ending when not given)"),
-                Flag("label", [], "what this instance is to staged releases, name=value,...", kind=SLICE),
+                Flag("upcase", False, "convert variable names to upper case"),
+                Flag("name-prefix", "", "prefix for all variable names"),
+                Flag("format", "", "json, yaml or toml (default: inferred from the key's extension)"),
+                Flag("label", [], "instance labels for canary rollouts (name=value,...)", kind=SLICE),
                 Flag("once", False, "never restart the program"),
-                Flag("wait", _SECOND, "restart when nothing has changed for so long", kind=DURATION),
-                Flag("check", "", "what a restarted program must pass: a URL, tcp://HOST:PORT, or a shell command"),
+                Flag("wait", _SECOND, "restart after this long without further changes", kind=DURATION),
+                Flag("check", "", "health check after a restart: a URL, tcp://HOST:PORT, or a shell command"),
                 _CHECK_TIMEOUT,
-                Flag("start-timeout", 60 * _SECOND, "how soon a restarted program must be ready", kind=DURATION),
-                Flag("settle", 5 * _SECOND, "how long it must then run before the next one restarts", kind=DURATION),
+                Flag("start-timeout", 60 * _SECOND, "timeout for a restarted program to become ready", kind=DURATION),
+                Flag("settle", 5 * _SECOND, "how long it must stay up before the next machine restarts", kind=DURATION),
                 KILL_AFTER,
                 STOP_SIGNAL,
             ),
@@ -108,33 +108,33 @@ def sidecar_commands() -> tuple[Command, ...]:
         ),
         Command(
             "template [TEMPLATE:FILE ...]",
-            "Keeps files current with services and keys",
+            "Renders files from services and keys, and keeps them up to date",
             "recipes.ctl.sidecar.template:run",
             flags=(
                 _NAMESPACE,
-                Flag("check", "", "shell command that accepts the new file; with {file} in it, before the rename"),
-                Flag("reload", "", "shell command that makes the program read the new file"),
-                Flag("reload-timeout", 30 * _SECOND, "how long a check or a reload may take", kind=DURATION),
-                Flag("mode", "", "permissions of the file, such as 640 (those that it has when not given)"),
+                Flag("check", "", "shell command that validates the new file; runs before the rename if it has {file}"),
+                Flag("reload", "", "shell command that reloads the program after the file changes"),
+                Flag("reload-timeout", 30 * _SECOND, "timeout for each check or reload command", kind=DURATION),
+                Flag("mode", "", "file permissions, such as 640 (default: keep the existing ones)"),
                 Flag("config", "", "TOML file with a [[template]] for each file"),
                 Flag("allow-empty", False, "let a list become empty, instead of keeping its last entries"),
-                Flag("wait", 2 * _SECOND, "write when nothing has changed for so long", kind=DURATION),
-                Flag("max-wait", 10 * _SECOND, "write at the latest so long after a change", kind=DURATION),
-                Flag("once", False, "write the files and end; exit code 1 if one failed"),
-                Flag("dry-run", False, "print what would change and end"),
+                Flag("wait", 2 * _SECOND, "write after this long without further changes", kind=DURATION),
+                Flag("max-wait", 10 * _SECOND, "maximum delay between a change and the write", kind=DURATION),
+                Flag("once", False, "write the files once and exit; exit code 1 if any failed"),
+                Flag("dry-run", False, "print a diff and exit without writing"),
             ),
             long=_TEMPLATE_LONG,
             group=SIDECARS,
         ),
         Command(
             "dns",
-            "Answers DNS questions for services",
+            "Serves DNS records for services",
             "recipes.ctl.sidecar.dns:run",
             flags=(
                 _NAMESPACE,
-                Flag("listen", ["127.0.0.1:8600"], "addresses for UDP and TCP; port 0 for any free one", kind=SLICE),
-                Flag("domain", "kv", "what all names end in"),
-                Flag("ttl", 5 * _SECOND, "how long resolvers may keep an answer", kind=DURATION),
+                Flag("listen", ["127.0.0.1:8600"], "UDP and TCP addresses; port 0 picks a free port", kind=SLICE),
+                Flag("domain", "kv", "domain to serve"),
+                Flag("ttl", 5 * _SECOND, "how long resolvers may cache a response", kind=DURATION),
             ),
             long=_DNS_LONG,
             group=SIDECARS,

@@ -1,4 +1,4 @@
-"""Settings as environment variables: their names, their values, and what an environment cannot hold."""
+"""Converts settings to environment variables, and rejects values that an environment cannot hold."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import re
 from collections.abc import Iterator, Mapping
 
 VARIABLE_BYTES_MAX = 128 * 1024
-"""What Linux takes for ``NAME=value`` and its terminator."""
+"""Linux's size limit for ``NAME=value``, including the terminator."""
 
 
 def variables_from(settings: Mapping[str, object], prefix: str = "", upcase: bool = False) -> dict[str, str]:
-    """Return a variable for each field that is not null; what is no text is written as JSON.
+    """Return a variable for each non-null field. Non-string values are encoded as JSON.
 
     Raises:
-        ValueError: two fields get the same name, or a value does not fit into an environment.
+        ValueError: Two fields map to the same name, or a value cannot be stored in an environment variable.
     """
     variables: dict[str, str] = {}
     origins: dict[str, str] = {}
@@ -22,9 +22,9 @@ def variables_from(settings: Mapping[str, object], prefix: str = "", upcase: boo
         name = re.sub(r"\W|^(?=\d|$)", "_", prefix + (field.upper() if upcase else field), flags=re.ASCII)
         text = str(value) if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
         if name in origins:
-            raise ValueError(f"{origins[name]} and {field} would both be {name}: rename one")
+            raise ValueError(f"{origins[name]} and {field} both map to {name}: rename one")
         if "\0" in text or len(f"{name}={text}".encode()) >= VARIABLE_BYTES_MAX:
-            raise ValueError(f"{field} has a zero byte or 128 KiB, which no variable holds: use kvctl template")
+            raise ValueError(f"{field} contains a NUL byte or exceeds a variable's 128 KiB limit: use kvctl template")
         variables[name], origins[name] = text, field
     return variables
 

@@ -1,11 +1,11 @@
-"""Keys in memory, for commands that pass them on to programs which must not notice trouble with the store.
+"""An in-memory view of keys that shields downstream programs from cluster failures.
 
-A mirror shows what the store has. This view differs from it in three ways:
+A mirror reflects the store exactly. This view differs in three ways:
 
-- For :data:`SETTLE_SECONDS` after an outage no leased key goes: instances whose leases ended register again meanwhile.
-- What a wiped store lacks stays in view. A service, or any other followed key or prefix, stays until the new store has
-  a key of it. A store that shares a record with the view is a restored backup, and is shown as it is.
-- When the servers refuse what they allowed before, it keeps what it has and asks again.
+- For :data:`SETTLE_SECONDS` after an outage, leased keys are not removed, so that expired instances can re-register.
+- Keys missing from a wiped store stay visible. A service, or any other watched key or prefix, is kept until the new
+  store has one of its keys. A store that shares a record with the view is a restored backup, and is shown as is.
+- If the cluster rejects a read that it allowed before, the view keeps its data and retries.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ from recipes.errors import ClientError, StoreReplacedError
 logger = logging.getLogger(__name__)
 
 SETTLE_SECONDS = BACKOFF_SECONDS_MAX + 0.2
-"""A little longer than another client pauses between two attempts to connect."""
+"""Slightly longer than another client's maximum reconnect backoff."""
 
 REFUSED_SECONDS = 1.0
-"""Between two attempts to read what the servers refuse."""
+"""Delay between retries of a rejected read."""
 
 Changes = Mapping[str, bytes | None]
-"""New values by key; None for a key that is gone."""
+"""New values by key; None for a deleted key."""
 
 
 class Selection(NamedTuple):
-    """A key, or all keys that begin with it."""
+    """A key or a prefix."""
 
     key: str
     is_prefix: bool
 
 
 class SteadyView:
-    """Follows keys and prefixes.
+    """Watches keys and prefixes.
 
     Args:
-        client: The client; keys are below its namespace.
-        on_change: Called with what changed after the first listing, and whether an outage has delayed that.
+        client: The client. Keys are relative to its namespace.
+        on_change: Called with the changes after the initial listing, and whether an outage delayed them.
     """
 
     def __init__(self, client: Client, on_change: Callable[[Changes, bool], None]) -> None:
@@ -58,10 +58,10 @@ class SteadyView:
         self._settling: asyncio.TimerHandle | None = None
 
     async def read(self, selection: Selection) -> dict[str, bytes]:
-        """Return the values by key, and follow them from now on. Only the first call for a selection asks a server.
+        """Return the values by key and start watching them. Only the first call for a selection sends a request.
 
         Raises:
-            ClientError: the servers refused, or cannot be reached.
+            ClientError: The cluster rejected the read or is unreachable.
         """
         if selection not in self._mirrors:
             mirror = _SteadyMirror(self._client, selection, self._changed, self._settle)
@@ -71,12 +71,12 @@ class SteadyView:
         return self._mirrors[selection].values()
 
     async def keep_only(self, selections: Collection[Selection]) -> None:
-        """Stop following all others."""
+        """Stop watching all other selections."""
         for selection in self._mirrors.keys() - selections:
             await self._mirrors.pop(selection).close()
 
     async def close(self) -> None:
-        """Stop following."""
+        """Stop watching."""
         await self.keep_only(())
         if self._settling is not None:
             self._settling.cancel()
@@ -88,7 +88,7 @@ class SteadyView:
         if not mirror.has_another_store:
             self._show([mirror])
         elif self._settling is None or not any(other.expects_another_store for other in mirrors):
-            self._show(mirrors)  # together, since any of them may tell that it is a backup
+            self._show(mirrors)  # together, because any of them may reveal a restored backup
 
     def _settle(self) -> None:
         if self._settling is None:
@@ -109,11 +109,11 @@ class SteadyView:
 
 
 class _SteadyMirror(Mirror):
-    """A mirror, and what the view shows of it.
+    """A mirror, plus the state that the view exposes for it.
 
     Attributes:
-        expects_another_store: The servers have another store than the one that is shown, and it is being listed.
-        has_another_store: It has been listed.
+        expects_another_store: The cluster's store has been replaced, and the new one is being listed.
+        has_another_store: The new store has been listed.
     """
 
     def __init__(
@@ -135,17 +135,17 @@ class _SteadyMirror(Mirror):
         self._lost: dict[str, list[bytes]] = {}
 
     def values(self) -> dict[str, bytes]:
-        """Return what is shown."""
+        """Return the visible values by key."""
         return {self._name(key): kv.value for key, kv in self._shown.items()}
 
     def sees_backup(self) -> bool:
-        """Return whether there is another store, which has a record that is shown, with its revisions and lease."""
+        """Return whether the store was replaced by one that has a visible record with the same revisions and lease."""
         if not self.has_another_store or not self._knew_old_store:
             return False
         return any(self._shown.get(key) == kv for key, kv in self.state.items())
 
     def show(self, *, is_backup: bool = False, keep_leased: bool = False) -> Changes:
-        """Bring what is shown up to date; return the differences."""
+        """Update the visible state and return the changes."""
         keys, self._unshown = self._unshown, set()
         if self.has_another_store:
             self.has_another_store = False
@@ -169,21 +169,21 @@ class _SteadyMirror(Mirror):
         return changes
 
     def _find_lost(self) -> dict[str, list[bytes]]:
-        """Return the shown keys of each unit of which the store has nothing."""
+        """Return the visible keys of each unit that has no keys in the store."""
         present = set(map(self._unit, self.state))
         lost: dict[str, list[bytes]] = {}
         for key in self._shown:
             if (unit := self._unit(key)) not in present:
                 lost.setdefault(unit, []).append(key)
         for unit in lost:
-            logger.warning("the new store has nothing of %r: what the old one had stays in use", unit)
+            logger.warning("the new store has no keys for %r: keeping the values from the old store", unit)
         return lost
 
     def _name(self, key: bytes) -> str:
         return to_text(key[len(self._namespace) :])
 
     def _unit(self, key: bytes) -> str:
-        """Return what a key is kept or dropped with: its service, or else the whole selection."""
+        """Return the unit with which a key is kept or dropped: its service, or else the whole selection."""
         if self._selection.key != SERVICES:
             return self._selection.key
         return SERVICES + service_of(self._name(key))
@@ -195,17 +195,17 @@ class _SteadyMirror(Mirror):
     def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision
         self.expects_another_store = False
-        # A listing whose watch never began may have been one of the new store already.
+        # A listing whose watch never started may already have come from the new store.
         self._knew_old_store, self._is_watched = self._is_watched, False
         super().take_listing(state, revision, first=first)
-        self._tell(self._selection)  # another store counts also where the listing is the same
+        self._tell(self._selection)  # a replaced store matters even if the listing is identical
 
     def on_started(self, revision: int) -> None:
         self._is_watched, self._is_refused = True, False
         super().on_started(revision)
 
     def on_interrupted(self) -> None:
-        self.cancel_recheck()  # its listing could come from another store before the watch has told of that
+        self.cancel_recheck()  # a recheck could list a replaced store before the watch reports the replacement
         super().on_interrupted()
 
     def on_resumed(self) -> None:
@@ -214,7 +214,7 @@ class _SteadyMirror(Mirror):
 
     def on_failed(self, error: ClientError) -> None:
         self._on_back()
-        if isinstance(error, StoreReplacedError):  # without the random pause: a machine has few such views
+        if isinstance(error, StoreReplacedError):  # no jitter needed: a machine has few such views
             self.expects_another_store = True
             self.relist()
         else:
@@ -222,6 +222,6 @@ class _SteadyMirror(Mirror):
 
     def _refused(self, error: ClientError) -> None:
         if not self._is_refused:
-            logger.error("cannot follow %r any more: %s; what is known stays in use", self._selection.key, error)
+            logger.error("cannot watch %r any more: %s; keeping the last known values", self._selection.key, error)
         self._is_refused = True
         self.relist(REFUSED_SECONDS)

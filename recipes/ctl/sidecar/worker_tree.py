@@ -1,4 +1,4 @@
-"""The subcommands of ``queue`` and ``topics`` by which any program sends and handles items."""
+"""Declares the ``queue`` and ``topics`` subcommands that let any program produce and consume items."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 
 _SECOND = 1_000_000_000
-_ID = Flag("id", "", "a name for it: nothing is added while one of this name is stored")
+_ID = Flag("id", "", "deduplication ID: nothing is added while an entry with this ID is stored")
 
-_RULES = """Exit code 0: done. 65: to the dead letters at once. 126 or 127: the worker ends, and the
-try does not count. Any other: again later."""
+_RULES = """Exit code 0 acknowledges the item, and 65 dead-letters it immediately. 126 or 127 stops the
+worker without counting the attempt. Any other code schedules a retry."""
 
-_WORK_LONG = f"""Runs a program for each item, with the item as its input, and with KVCTL_QUEUE,
+_WORK_LONG = f"""Runs a program for each item, with the item on standard input and with KVCTL_QUEUE,
 KVCTL_ITEM_ID, KVCTL_TRY and KVCTL_FENCING_TOKEN in its environment.
 
 $ kvctl queue work mail --jobs 4 -- ./send
 
 {_RULES}"""
 
-_CONSUME_LONG = f"""Runs a program for each message, with the message as its input, and with KVCTL_TOPIC,
+_CONSUME_LONG = f"""Runs a program for each message, with the message on standard input and with KVCTL_TOPIC,
 KVCTL_OFFSET, KVCTL_ITEM_ID, KVCTL_TRY and KVCTL_FENCING_TOKEN in its environment.
 
 $ kvctl topics consume orders --group billing -- ./bill
@@ -28,29 +28,29 @@ $ kvctl topics consume orders --group billing -- ./bill
 
 def _worker_flags(retry_delay: int) -> tuple[Flag, ...]:
     return (
-        Flag("jobs", 1, "how many programs run at a time", short="j"),
-        Flag("count", 0, "end after so many runs of the program, failed ones too (never when not given)"),
-        Flag("tries", 5, "so many failures make a dead letter"),
-        Flag("retry-delay", retry_delay, "the pause after the first failure; it grows fourfold", kind=DURATION),
-        Flag("timeout", 0, "how long one try may take (no limit when not given)", kind=DURATION),
-        Flag("keep", 0, "how long dead letters are kept (for ever when not given)", kind=DURATION),
-        Flag("ttl", 10, "seconds after which others take over when kvctl or the machine dies"),
-        Flag("drain", 30 * _SECOND, "how long programs may go on after SIGTERM", kind=DURATION),
+        Flag("jobs", 1, "number of programs to run concurrently", short="j"),
+        Flag("count", 0, "exit after this many runs, including failed ones (default: no limit)"),
+        Flag("tries", 5, "failed attempts after which an item is dead-lettered"),
+        Flag("retry-delay", retry_delay, "delay before the first retry; quadruples each time", kind=DURATION),
+        Flag("timeout", 0, "timeout for each attempt (default: no limit)", kind=DURATION),
+        Flag("keep", 0, "how long dead letters are kept (default: forever)", kind=DURATION),
+        Flag("ttl", 10, "seconds until other workers take over if kvctl or the machine dies"),
+        Flag("drain", 30 * _SECOND, "grace period for running programs after SIGTERM", kind=DURATION),
         KILL_AFTER,
         STOP_SIGNAL,
     )
 
 
 def queue_commands() -> tuple[Command, ...]:
-    """Declare those of ``queue``."""
+    """Declare ``queue push`` and ``queue work``."""
     return (
         Command(
             "push <queue> [item] (the item can also be given from stdin)",
-            "Puts an item into a work queue, and prints its id",
+            "Adds an item to a work queue and prints its ID",
             "recipes.ctl.sidecar.producers:push",
             flags=(
-                Flag("priority", 100, "0 to 999; smaller ones go first"),
-                Flag("delay", 0, "how long it waits before it is handed out", kind=DURATION),
+                Flag("priority", 100, "0 to 999; lower values are delivered first"),
+                Flag("delay", 0, "delay before the item is delivered", kind=DURATION),
                 Flag("max-items", 0, "exit with 75 if the queue has this many unfinished items; 0 for no limit"),
                 _ID,
             ),
@@ -68,17 +68,17 @@ def queue_commands() -> tuple[Command, ...]:
 
 
 def topic_commands() -> tuple[Command, ...]:
-    """Declare those of ``topics``."""
+    """Declare ``topics publish`` and ``topics consume``."""
     return (
         Command(
             "publish <topic> [message] (the message can also be given from stdin)",
-            "Publishes a message, and prints its offset",
+            "Publishes a message and prints its offset",
             "recipes.ctl.sidecar.producers:publish",
             flags=(
-                Flag("ordering-key", "", "messages with the same key are handled one after the other, in their order"),
-                Flag("keep-messages", 100_000, "the topic is trimmed to so many messages; 0 for no limit"),
-                Flag("keep-bytes", 0, "the topic is trimmed to so many bytes of messages; 0 for no limit"),
-                Flag("keep", 0, "how long this message is kept (for ever when not given)", kind=DURATION),
+                Flag("ordering-key", "", "messages with the same key are handled one at a time, in order"),
+                Flag("keep-messages", 100_000, "maximum number of messages to retain; 0 for no limit"),
+                Flag("keep-bytes", 0, "maximum total size of the messages to retain; 0 for no limit"),
+                Flag("keep", 0, "how long this message is retained (default: forever)", kind=DURATION),
                 _ID,
             ),
             bare_is_name=True,
@@ -89,8 +89,8 @@ def topic_commands() -> tuple[Command, ...]:
             "recipes.ctl.sidecar.workers:consume",
             flags=(
                 Flag("group", "", "the consumer group; its members share the messages"),
-                Flag("shards", 8, "into how many parts the group divides the topic; the same at every member"),
-                Flag("replay", True, "a new group begins with the oldest message, not with the next one"),
+                Flag("shards", 8, "number of shards for the group; must be the same for all members"),
+                Flag("replay", True, "start a new group at the oldest message instead of the next one"),
                 *_worker_flags(_SECOND),
             ),
             long=_CONSUME_LONG,

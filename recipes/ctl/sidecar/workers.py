@@ -1,6 +1,6 @@
-"""``queue work`` and ``topics consume``: a program is run for each item, and its exit code settles the item.
+"""``queue work`` and ``topics consume``: run a program for each item; its exit code decides the item's outcome.
 
-Only a program that ends by itself is believed. One that was told to end may exit with 0 half way through.
+The exit code counts only if the program exited on its own. A stopped program may exit with 0 halfway through.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from recipes.pubsub.keys import TopicKeys
 logger = logging.getLogger(__name__)
 
 EXIT_BAD_ITEM = 65
-"""``EX_DATAERR`` of sysexits.h: another try would not help."""
+"""``EX_DATAERR`` from sysexits.h: a retry would not help."""
 
 J = TypeVar("J", Job, Delivery)
 
 
 @dataclass(frozen=True, slots=True)
 class _ItemTry:
-    """One try of a job or a delivery, counted from 1, and the four ways to end it."""
+    """One attempt at a job or delivery, numbered from 1, with the four ways to settle it."""
 
     id: str
     number: int
@@ -68,7 +68,7 @@ def work(invocation: Invocation) -> None:
 def consume(invocation: Invocation) -> None:
     """Handle the messages of a topic as a member of a consumer group."""
     if not invocation.flags.text("group"):
-        raise bad_args("give --group: each group gets every message, and the members of one share them")
+        raise bad_args("--group is required: each group receives every message, and its members share them")
     _serve(invocation, _ProgramWorker.consume)
 
 
@@ -86,16 +86,16 @@ def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awai
 
 
 class _ProgramWorker:
-    """Runs the program of a command line for items.
+    """Runs the program from the command line for each item.
 
     Attributes:
-        failure: Why the program cannot be run here, if that has ended the work.
+        failure: The error that stopped the worker, if the program cannot run on this machine.
     """
 
     def __init__(self, invocation: Invocation, programs: Supervisor) -> None:
         names, self._words = split_program(invocation)
         if len(names) != 1 or not self._words:
-            raise bad_args(f"give one name, and a program after --: {invocation.command.use_line}")
+            raise bad_args(f"expected one name, and a program after --: {invocation.command.use_line}")
         self.failure: CommandError | None = None
         self._name = names[0]
         self._programs = programs
@@ -109,12 +109,12 @@ class _ProgramWorker:
         self._drain = seconds_of(invocation, "drain")
         self._kill_after = seconds_of(invocation, "kill-after")
         program = self._words[0]
-        if shutil.which(program, path=invocation.environ.get("PATH")) is None:  # say so now, not at the first item
+        if shutil.which(program, path=invocation.environ.get("PATH")) is None:  # fail now, not at the first item
             is_there = os.path.dirname(program) and os.path.exists(program)
             raise ProgramStartError(program, errno.EACCES if is_there else errno.ENOENT)
 
     async def work(self, client: Client) -> None:
-        """Take items from the queue, until kvctl is to end."""
+        """Process items from the queue until shutdown."""
         queue = Queue(client, self._name, max_tries=self._tries, retry_delay=self._retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=self._flags.number("ttl"))
         try:
@@ -128,7 +128,7 @@ class _ProgramWorker:
         return _ItemTry(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
 
     async def consume(self, client: Client) -> None:
-        """Take messages from the topic, until kvctl is to end."""
+        """Process messages from the topic until shutdown."""
         deliveries = ProgramSubscriber(
             client,
             TopicKeys(plain_name("topic", self._name)),
@@ -163,7 +163,7 @@ class _ProgramWorker:
             turns = itertools.count() if self._count is None else range(self._count)
             for _ in turns:
                 yield await anext(source)
-            for _ in turns:  # --drain is not to limit the last ones
+            for _ in turns:  # wait here, so that --drain does not limit the last runs
                 await ended.acquire()
 
         async def handler(taken: J) -> None:
@@ -171,14 +171,14 @@ class _ProgramWorker:
             try:
                 await self._run(item)
             except ClientError as error:
-                logger.warning("%s/%s may be handed out again: %s", self._name, item.id, error)
+                logger.warning("%s/%s may be redelivered: %s", self._name, item.id, error)
             finally:
                 ended.release()
 
         await handle(counted(), handler, concurrency=self._jobs, drain=self._drain, isolation=self._isolation)
 
     def _isolation(self, taken: Job | Delivery) -> float:
-        """Run an item alone after its worker's death: a program that runs out of memory can kill its container."""
+        """Run an item alone if its last worker died: a program that runs out of memory can kill its container."""
         if isinstance(taken, Job) and taken._is_suspect:
             return isolation_seconds(is_last=taken.tries >= self._tries)
         return 0
@@ -195,7 +195,7 @@ class _ProgramWorker:
             return await self._give_up(item, error)
         reason = f"{program} ended with exit code {ended.code}"
         if ended.lost:
-            logger.warning("%s/%s may be handed out again: its claim was lost or in doubt", self._name, item.id)
+            logger.warning("%s/%s may be redelivered: its claim was lost or may have expired", self._name, item.id)
             await item.release()
         elif ended.stopped or (ended.status == -signal.SIGTERM and self._programs.stopping.is_set()):
             await item.release()  # systemd sends its SIGTERM to all processes of a service
@@ -210,7 +210,7 @@ class _ProgramWorker:
         return None
 
     async def _run_program(self, item: _ItemTry) -> ProgramExit:
-        """Return how the program ended, or raise ``TimeoutError``; either way all its processes are gone."""
+        """Return the program's exit status, or raise ``TimeoutError``. Either way, all its processes have exited."""
         environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
         child = await self._programs.start(
             self._words, stdin=item.value, environ=environ, held=item.held, kill_after=self._kill_after
@@ -226,17 +226,17 @@ class _ProgramWorker:
         return await child.wait()
 
     async def _until_hand_over(self, item_id: str, claim: Partition) -> None:
-        """Return when another member has waited long enough for the shard."""
+        """Return once the shard has been revoked and the drain period has elapsed."""
         await claim.revoked.wait()
         await asyncio.sleep(self._drain)
-        logger.warning("%s/%s is stopped: not finished in time for the hand-over of its shard", self._name, item_id)
+        logger.warning("stopping %s/%s: it did not finish in time for the handover of its shard", self._name, item_id)
 
     async def _fail(self, item: _ItemTry, reason: str) -> None:
-        logger.warning("%s/%s failed at try %d of %d: %s", self._name, item.id, item.number, self._tries, reason)
+        logger.warning("%s/%s failed on attempt %d of %d: %s", self._name, item.id, item.number, self._tries, reason)
         await item.fail(reason)
 
     async def _give_up(self, item: _ItemTry, error: CommandError) -> None:
-        """End the work: the fault is this machine's, and would use up the tries of all items."""
+        """Stop the worker: the fault is local to this machine, and would exhaust every item's attempts."""
         self.failure = self.failure or error
         self._programs.stopping.set()
         await item.release()

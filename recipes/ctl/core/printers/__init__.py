@@ -1,4 +1,4 @@
-"""Output formats: one module each, loaded when it is asked for."""
+"""Output formats: one module each, imported lazily."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def make_printer(name: str, stdout: BinaryIO, *, hex_output: bool) -> Printer | None:
-    """Return the printer of a format, None when there is no such format."""
+    """Return the printer for a format, or None if the format is unknown."""
     if name == "simple":
         from recipes.ctl.core.printers.simple import SimplePrinter
 

@@ -1,4 +1,4 @@
-"""What every printer can be asked to print; a format that has no way for something refuses it, as etcdctl does."""
+"""The printer interface. As in etcdctl, a format raises an error for output that it does not support."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from recipes.ctl.core.gotext import raw
 
 
 class Health:
-    """What became of asking one endpoint."""
+    """The result of one endpoint's health check."""
 
     __slots__ = ("endpoint", "error", "took_nanoseconds")
 
@@ -24,12 +24,12 @@ class Health:
 
     @property
     def healthy(self) -> bool:
-        """Whether it answered."""
+        """Whether the check succeeded."""
         return not self.error
 
 
 class FileStatus(NamedTuple):
-    """What is told of a snapshot file."""
+    """The status of a snapshot file."""
 
     hash: int
     revision: int
@@ -51,11 +51,11 @@ Hashes = Sequence[tuple[str, rpc_pb2.HashKVResponse]]
 
 
 class Printer:
-    """A format. Every method defaults to :meth:`message`, which refuses.
+    """Base class for output formats. Methods default to :meth:`message`, which raises an error.
 
     Args:
-        stdout: Where to print.
-        hex_output: Whether ``--hex`` was given.
+        stdout: The output stream.
+        hex_output: Whether ``--hex`` is set.
     """
 
     name = ""
@@ -70,15 +70,15 @@ class Printer:
         self._stdout.write(b"\n")
 
     def message(self, response: Message) -> None:
-        """Print an answer for which this format has no special form.
+        """Print a response that has no specific rendering in this format.
 
         Raises:
-            CommandError: this format has none.
+            CommandError: The format has no generic rendering.
         """
         raise self.unsupported()
 
     def unsupported(self) -> CommandError:
-        """Return the refusal."""
+        """Return the error for output that this format does not support."""
         return CommandError(EXIT_BAD_FEATURE, f"{self.name} not supported as output format")
 
     # keys
@@ -88,19 +88,19 @@ class Printer:
         self.message(response)
 
     def put(self, response: rpc_pb2.PutResponse) -> None:
-        """Print the answer of a put."""
+        """Print a put response."""
         self.message(response)
 
     def delete(self, response: rpc_pb2.DeleteRangeResponse) -> None:
-        """Print the answer of a deletion."""
+        """Print a delete response."""
         self.message(response)
 
     def txn(self, response: rpc_pb2.TxnResponse) -> None:
-        """Print the answers of a txn."""
+        """Print a txn response."""
         self.message(response)
 
     def watch(self, response: rpc_pb2.WatchResponse) -> None:
-        """Print what a watch told."""
+        """Print a watch response."""
         self.message(response)
 
     # leases
@@ -110,7 +110,7 @@ class Printer:
         self.message(response)
 
     def lease_revoke(self, lease_id: int, response: rpc_pb2.LeaseRevokeResponse) -> None:
-        """Print that a lease is gone."""
+        """Print that a lease was revoked."""
         self.message(response)
 
     def lease_keep_alive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
@@ -118,7 +118,7 @@ class Printer:
         self.message(response)
 
     def lease_time_to_live(self, response: rpc_pb2.LeaseTimeToLiveResponse, keys: bool) -> None:
-        """Print a lease, with its keys if they were asked for."""
+        """Print a lease, with its keys if requested."""
         self.message(response)
 
     def leases(self, response: rpc_pb2.LeaseLeasesResponse) -> None:
@@ -152,7 +152,7 @@ class Printer:
         self.message(response)
 
     def move_leader(self, leader: int, target: int, response: rpc_pb2.MoveLeaderResponse) -> None:
-        """Print that leadership was handed over."""
+        """Print that leadership was transferred."""
         self.message(response)
 
     def downgrade(self, action: str, response: rpc_pb2.DowngradeResponse) -> None:
@@ -160,33 +160,33 @@ class Printer:
         self.message(response)
 
     def endpoint_health(self, healths: Sequence[Health]) -> None:
-        """Print how endpoints are; every format has its own form."""
+        """Print the health of endpoints. Has no generic rendering."""
         raise self.unsupported()
 
     def endpoint_status(self, statuses: Statuses) -> None:
-        """Print endpoints' status; every format has its own form."""
+        """Print the status of endpoints. Has no generic rendering."""
         raise self.unsupported()
 
     def endpoint_hash_kv(self, hashes: Hashes) -> None:
-        """Print endpoints' hashes; every format has its own form."""
+        """Print the hashes of endpoints. Has no generic rendering."""
         raise self.unsupported()
 
     def file_status(self, status: FileStatus) -> None:
-        """Print what a snapshot file holds; every format has its own form."""
+        """Print the status of a snapshot file. Has no generic rendering."""
         raise self.unsupported()
 
     def file_hash(self, hashed: FileHash) -> None:
-        """Print the hash of a snapshot file; every format has its own form."""
+        """Print the hash of a snapshot file. Has no generic rendering."""
         raise self.unsupported()
 
     # auth
 
     def auth_status(self, response: rpc_pb2.AuthStatusResponse) -> None:
-        """Print whether authentication is on."""
+        """Print whether authentication is enabled."""
         self.message(response)
 
     def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:
-        """Print that a user was made."""
+        """Print that a user was created."""
         self.message(response)
 
     def user_get(self, user: str, response: rpc_pb2.AuthUserGetResponse) -> None:
@@ -198,7 +198,7 @@ class Printer:
         self.message(response)
 
     def user_delete(self, user: str, response: rpc_pb2.AuthUserDeleteResponse) -> None:
-        """Print that a user is gone."""
+        """Print that a user was deleted."""
         self.message(response)
 
     def user_change_password(self, response: rpc_pb2.AuthUserChangePasswordResponse) -> None:
@@ -206,15 +206,15 @@ class Printer:
         self.message(response)
 
     def user_grant_role(self, user: str, role: str, response: rpc_pb2.AuthUserGrantRoleResponse) -> None:
-        """Print that a user got a role."""
+        """Print that a role was granted to a user."""
         self.message(response)
 
     def user_revoke_role(self, user: str, role: str, response: rpc_pb2.AuthUserRevokeRoleResponse) -> None:
-        """Print that a user lost a role."""
+        """Print that a role was revoked from a user."""
         self.message(response)
 
     def role_add(self, role: str, response: rpc_pb2.AuthRoleAddResponse) -> None:
-        """Print that a role was made."""
+        """Print that a role was created."""
         self.message(response)
 
     def role_get(self, role: str, response: rpc_pb2.AuthRoleGetResponse) -> None:
@@ -226,15 +226,15 @@ class Printer:
         self.message(response)
 
     def role_delete(self, role: str, response: rpc_pb2.AuthRoleDeleteResponse) -> None:
-        """Print that a role is gone."""
+        """Print that a role was deleted."""
         self.message(response)
 
     def role_grant_permission(self, role: str, response: rpc_pb2.AuthRoleGrantPermissionResponse) -> None:
-        """Print that a role got a permission."""
+        """Print that a permission was granted to a role."""
         self.message(response)
 
     def role_revoke_permission(
         self, role: str, key: bytes, range_end: bytes, response: rpc_pb2.AuthRoleRevokePermissionResponse
     ) -> None:
-        """Print that a role lost a permission."""
+        """Print that a permission was revoked from a role."""
         self.message(response)

@@ -1,4 +1,4 @@
-"""``-w fields``: a ``"Name" : value`` line a field; strings as Go literals."""
+"""``-w fields``: one ``"Name" : value`` line per field, with strings as Go literals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class FieldsPrinter(Printer):
         self.write(f'"{name}" : {value}')
 
     def _id(self, name: str, number: int) -> None:
-        """Print the id of a cluster or a member."""
+        """Print a cluster or member ID."""
         self._field(name, f"{number:x}" if self.hex_output else number)
 
     def _lease(self, name: str, number: int) -> None:
@@ -32,7 +32,7 @@ class FieldsPrinter(Printer):
     def _header(self, header: rpc_pb2.ResponseHeader) -> None:
         self._id("ClusterID", header.cluster_id)
         self._id("MemberID", header.member_id)
-        if header.revision:  # what is not about keys has none
+        if header.revision:  # only key-related responses have one
             self._field("Revision", header.revision)
         self._field("RaftTerm", header.raft_term)
 

@@ -1,7 +1,7 @@
-"""``-w json``: answers as Go's ``encoding/json`` writes etcd's structs.
+"""``-w json``: formats responses as Go's ``encoding/json`` serializes etcd's structs.
 
-Messages: fields in declared order, empty ones left out, numbers as numbers (64 bits, too), bytes in base64, a oneof
-below the name of its Go field. Leases and watches are structs of Go's client, with names and rules of their own.
+Fields appear in declaration order, and empty ones are omitted. Integers (even 64-bit) are numbers, bytes are base64,
+and a oneof is nested under its Go field name. Leases and watches follow the Go client's own structs instead.
 """
 
 from __future__ import annotations
@@ -128,7 +128,7 @@ class JsonPrinter(Printer):
         self._members(response)
 
     def _members(self, response: MemberResponse, member: str = "") -> None:
-        """Print an answer that lists the members, with ``--hex`` their ids in hex."""
+        """Print a response that lists members, with hexadecimal IDs if ``--hex`` is set."""
         if not self.hex_output:
             self.message(response)
             return

@@ -1,6 +1,6 @@
-"""``-w protobuf``: the answer's bytes.
+"""``-w protobuf``: the serialized response.
 
-For leases etcdctl prints only the bytes of the header inside; what reads it expects that.
+For leases, etcdctl prints only the embedded header, and its consumers expect that.
 """
 
 from __future__ import annotations

@@ -36,12 +36,12 @@ FILE_HASH_HEADER = ["hash", "hash revision", "compact revision"]
 
 
 def truth(value: bool) -> str:
-    """Return a truth value as Go prints it."""
+    """Format a boolean as Go does."""
     return "true" if value else "false"
 
 
 def member_rows(response: rpc_pb2.MemberListResponse) -> Rows:
-    """Return a row a member."""
+    """Return one row per member."""
     return [
         [
             f"{member.ID:x}",
@@ -56,12 +56,12 @@ def member_rows(response: rpc_pb2.MemberListResponse) -> Rows:
 
 
 def health_rows(healths: Sequence[Health]) -> Rows:
-    """Return a row an endpoint."""
+    """Return one row per endpoint."""
     return [[h.endpoint, truth(h.healthy), format_duration(h.took_nanoseconds), h.error] for h in healths]
 
 
 def status_rows(statuses: Statuses) -> Rows:
-    """Return a row an endpoint."""
+    """Return one row per endpoint."""
     return [
         [
             endpoint,
@@ -86,7 +86,7 @@ def status_rows(statuses: Statuses) -> Rows:
 
 
 def hash_rows(hashes: Hashes) -> Rows:
-    """Return a row an endpoint."""
+    """Return one row per endpoint."""
     return [[endpoint, str(answer.hash), str(answer.hash_revision)] for endpoint, answer in hashes]
 
 

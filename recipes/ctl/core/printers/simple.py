@@ -1,6 +1,6 @@
-"""``-w simple``: lines for people and for scripts; keys and values are printed as they are, or in ``\\x`` notation.
+"""``-w simple``: plain text for people and scripts. Keys and values are printed verbatim, or in ``\\x`` notation.
 
-Lists of members, users and roles escape unprintable characters. Keys within a list do so only on a terminal.
+Lists of members, users and roles escape unprintable characters. Listed keys are escaped only on a terminal.
 """
 
 from __future__ import annotations

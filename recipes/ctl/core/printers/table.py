@@ -1,4 +1,4 @@
-"""Tables drawn with lines: ``-w table`` for members, endpoints, snapshots and what the recipes keep."""
+"""``-w table``: box-drawn tables for members, endpoints, snapshots and recipes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """``dns``: a name server for the registered services.
 
-``zone`` says which records a name has, ``responder`` turns questions into answers, ``listener`` has the sockets.
+``zone`` maps names to records, ``responder`` turns queries into responses, and ``listener`` owns the sockets.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ _DOMAIN = re.compile(r"(?=.{1,128}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
 
 def run(invocation: Invocation) -> None:
-    """Answer questions until a signal comes."""
+    """Serve DNS until interrupted."""
     require("dns", "dnspython", "dns")
     from recipes.ctl.sidecar.dns.responder import DnsResponder
     from recipes.ctl.sidecar.dns.zone import ServiceZone
 
     flags = invocation.flags
     if invocation.words:
-        raise bad_args("dns takes no arguments: --listen says where it listens, --domain for which names")
+        raise bad_args("dns takes no arguments: use --listen to set the address and --domain to set the domain")
     domain = flags.text("domain").strip(".").lower()
     if not _DOMAIN.fullmatch(domain):
-        raise bad_args(f"--domain={flags.text('domain')}: give a short name of letters, digits, hyphens and dots")
+        raise bad_args(f"--domain={flags.text('domain')}: expected a short name of letters, digits, hyphens and dots")
     ttl = flags.seconds("ttl")
     if not 0 <= ttl < 2**31 or ttl % 1:
-        raise bad_args("--ttl: give whole seconds, such as 5s, or 0s for answers that nobody keeps")
+        raise bad_args("--ttl: expected whole seconds, such as 5s, or 0s to disable caching")
     try:
         addresses = [parse_listen(text) for text in flags.texts("listen") or [""]]
     except ValueError:
-        raise bad_args("--listen: give addresses with ports, such as 127.0.0.1:8600,[::1]:8600") from None
+        raise bad_args("--listen: expected addresses with ports, such as 127.0.0.1:8600,[::1]:8600") from None
     resolver = HostResolver(lambda: responder.forget_host_names())
     zone = ServiceZone(domain, int(ttl), resolver.addresses)
     responder: DnsResponder = DnsResponder(zone)

@@ -12,26 +12,26 @@ from contextlib import ExitStack, asynccontextmanager
 logger = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 256
-"""TCP connections of DNS clients; one more ends the oldest."""
+"""Maximum TCP connections from DNS clients. At the limit, the oldest is closed."""
 
 IDLE_SECONDS_MAX = 10.0
-"""How long a DNS client over TCP may take for its next question and the answer."""
+"""Timeout for a DNS client to send its next TCP query and read the response."""
 
 QUESTIONS_IN_A_ROW_MAX = 64
-"""DNS questions over UDP in one pass of the loop, which costs more than an answer."""
+"""Maximum UDP DNS queries per event loop iteration. An iteration costs more than a response."""
 
 _QUESTION_BYTES = 4096
 
 Respond = Callable[[bytes, bool], bytes | None]
-"""Returns the answer to a message, given whether that came over TCP."""
+"""Takes a message and whether it arrived over TCP, and returns the response."""
 
 
 @asynccontextmanager
 async def listening(host: str, port: int, respond: Respond) -> AsyncIterator[str]:
-    """Answer at an address during the body; yields it, with the port that was found for 0.
+    """Serve on an address for the duration of the block. Yields the bound address, with the actual port.
 
     Raises:
-        OSError: the address cannot be had.
+        OSError: The address cannot be bound.
     """
     udp, tcp = _bind(host, port)
     streams = _DnsStreams(respond)
@@ -66,7 +66,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 class _DnsDatagrams(asyncio.DatagramProtocol):
-    """Answers the question that the loop hands over, and those that wait behind it. Hot: ``tests.bench.names``."""
+    """Handles the query from the event loop, then drains queued ones. Hot path: ``tests.bench.names``."""
 
     def __init__(self, udp: socket.socket, respond: Respond) -> None:
         self._udp = udp
@@ -81,9 +81,9 @@ class _DnsDatagrams(asyncio.DatagramProtocol):
                 if left:
                     data, addr = udp.recvfrom(_QUESTION_BYTES)
         except BlockingIOError:
-            return  # no question waits; or no answer can be sent now, and the client asks again
+            return  # no more queries; or the send buffer is full, and the client will retry
         except OSError as error:
-            logger.debug("a DNS answer was not delivered: %r", error)
+            logger.debug("failed to send a DNS response: %r", error)
 
 
 class _DnsStreams:
@@ -105,7 +105,7 @@ class _DnsStreams:
         await asyncio.gather(*self._tasks.values())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.transport.set_write_buffer_limits(0)  # so that nothing is unsent after drain()
+        writer.transport.set_write_buffer_limits(0)  # so that drain() flushes everything
         try:
             while True:
                 async with asyncio.timeout(IDLE_SECONDS_MAX):
@@ -115,9 +115,9 @@ class _DnsStreams:
                         return
                     writer.write(len(answer).to_bytes(2) + answer)
                     await writer.drain()
-                await asyncio.sleep(0)  # others get their turn between the questions of one read
+                await asyncio.sleep(0)  # yield to other clients between pipelined queries
         except (OSError, asyncio.IncompleteReadError) as error:
-            logger.debug("a DNS connection ended: %r", error)
+            logger.debug("DNS connection closed: %r", error)
         finally:
             writer.transport.abort()
             del self._tasks[writer]

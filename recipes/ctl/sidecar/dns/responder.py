@@ -1,7 +1,7 @@
-"""From the bytes of a question to the bytes of its answer; no socket and no clock.
+"""Sans-I/O DNS responder: turns query bytes into response bytes.
 
-dnspython parses and composes. That takes far longer than looking an answer up, so answers are kept until
-their service changes. Each use rotates the records, since most clients take the first one.
+dnspython parses and serializes messages. That is much slower than a lookup, so responses are cached until their service
+changes. Each cache hit rotates the records, because most clients use the first one.
 """
 
 from __future__ import annotations
@@ -28,30 +28,30 @@ from recipes.ctl.sidecar.dns.zone import HOST_NAMES, ServiceZone
 from recipes.ctl.sidecar.view import Changes
 
 UDP_BYTES_MAX = 8192
-"""The largest DNS answer over UDP, for a client that says by EDNS that it takes as much; haproxy's own limit."""
+"""Maximum size of a UDP DNS response, for clients that advertise it with EDNS. Matches haproxy's limit."""
 
 KEPT_BYTES_MAX = 32 * 2**20
-"""When the kept DNS answers take more memory, all are dropped."""
+"""Memory limit of the DNS response cache. The cache is cleared when it is full."""
 
 _PLAIN_UDP_BYTES = 512
 _TCP_BYTES = 65535
 _HEADER_BYTES = 12
 _TYPE_AND_CLASS_BYTES = 4
-_RECORD_BYTES = 12  # before its data: a pointer to the question's name, type, class, TTL and length
-_KEEPING_BYTES = 800  # what Python needs for a kept answer beside its bytes
+_RECORD_BYTES = 12  # record header: a pointer to the query name, type, class, TTL and length
+_KEEPING_BYTES = 800  # Python's memory overhead per cached response
 _OPCODE_AND_RD = 0x7900
 
 _Question = tuple[bool, bytes, bytes, bytes]
-"""Whether it came over TCP, its header without the id, its name in small letters, and the rest."""
+"""Cache key: whether the query used TCP, its header without the ID, its lowercased name, and the rest."""
 
 
 class _KeptAnswer:
-    """An answer in the parts between which id, name and the order of records vary. Hot: ``tests.bench.names``."""
+    """A cached response, split so that the ID, name and record order can vary. Hot path: ``tests.bench.names``."""
 
     __slots__ = ("cuts", "header", "kind", "records", "rest")
 
     def __init__(self, wire: bytes, name_end: int, records: Sequence[dns.rrset.RRset]) -> None:
-        count = int.from_bytes(wire[6:8])  # fewer than there are, if the answer is truncated
+        count = int.from_bytes(wire[6:8])  # less than len(records) if the response is truncated
         *cuts, size = accumulate((_RECORD_BYTES + len(one[0].data) for one in records[:count]), initial=0)
         start = name_end + _TYPE_AND_CLASS_BYTES
         self.header = wire[2:_HEADER_BYTES]
@@ -61,13 +61,13 @@ class _KeptAnswer:
         self.cuts = cycle(cuts or [0])
 
     def to(self, message_id: bytes, name: bytes) -> bytes:
-        """Return the answer to one who asked with this id and this spelling of the name."""
+        """Return the response for a query with this ID and this spelling of the name."""
         cut = next(self.cuts)
         return b"".join((message_id, self.header, name, self.kind, self.records[cut:], self.records[:cut], self.rest))
 
 
 class DnsResponder:
-    """Answers for a zone; with SERVFAIL, which resolvers do not take for "no such name", until the first update."""
+    """Answers queries for a zone. Before the first update it returns SERVFAIL, so resolvers do not assume NXDOMAIN."""
 
     def __init__(self, zone: ServiceZone) -> None:
         self._zone = zone
@@ -77,7 +77,7 @@ class DnsResponder:
         self._kept_bytes = 0
 
     def update(self, changes: Changes) -> None:
-        """Take changed registrations."""
+        """Apply changed registrations."""
         self._is_loaded = True
         for key, value in changes.items():
             for subject in self._zone.update(key, value):
@@ -88,7 +88,7 @@ class DnsResponder:
         self._forget(HOST_NAMES)
 
     def answer(self, message: bytes, is_tcp: bool) -> bytes | None:
-        """Return the answer to a message; None if it is no question."""
+        """Return the response to a message, or None if the message is not a query."""
         name_end = message.find(0, _HEADER_BYTES) + 1
         name = message[_HEADER_BYTES:name_end]
         question = (is_tcp, message[2:_HEADER_BYTES], name.lower(), message[name_end:])
@@ -118,7 +118,7 @@ class DnsResponder:
         return kept.to(message[:2], name)
 
     def _fill(self, response: dns.message.Message, query: dns.message.Message) -> Rcode:
-        """Add the records that answer a question; return the code."""
+        """Add the answer records to the response and return the response code."""
         zone, asked = self._zone, query.question[0]
         if query.edns > 0:
             return Rcode.BADVERS
@@ -134,16 +134,16 @@ class DnsResponder:
         if not records:
             response.authority.append(self._rrset(zone.origin, zone.soa))
             return Rcode.NXDOMAIN if records is None else Rcode.NOERROR
-        random.shuffle(records)  # for clients whose questions are never the same, as with a new cookie in each
+        random.shuffle(records)  # for clients that always miss the cache, such as those with a new cookie per query
         response.answer.extend(self._rrset(asked.name, record) for record in records)
         for target in dict.fromkeys(record.target for record in records if isinstance(record, SRV)):
             response.additional.extend(self._rrset(target, address) for address in zone.addresses(target))
         return Rcode.NOERROR
 
     def _rrset(self, name: dns.name.Name, record: Rdata) -> dns.rrset.RRset:
-        """Return a set of one record, so that a truncated answer has as many as fit.
+        """Return a single-record RRset, so that a truncated response includes as many records as fit.
 
-        As generic data it is not compressed: no pointer leads into it, and it can be moved.
+        Generic rdata is not compressed, so no pointer refers to it and it can be reordered.
         """
         return dns.rrset.from_rdata(name, self._zone.ttl, record.to_generic())
 
@@ -162,5 +162,5 @@ class DnsResponder:
 
 
 def _bare_error(message: bytes, code: Rcode) -> bytes:
-    """Return a header alone, for a message whose question cannot be repeated."""
+    """Return a header-only error, for a query whose question section cannot be echoed."""
     return message[:2] + struct.pack("!H8x", int.from_bytes(message[2:4]) & _OPCODE_AND_RD | Flag.QR | code)

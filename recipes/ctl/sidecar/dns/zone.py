@@ -1,15 +1,15 @@
-"""The records of the domain. The names are those that Consul has made known:
+"""The DNS records of the domain. Names follow Consul's conventions:
 
 ==========================  ===============================================================
-``web.service``             A, AAAA, SRV and TXT of the instances of ``web`` that want calls
-``blue.web.service``        of those with the tag ``blue``; a tag may contain dots
-``_web._tcp.service``       as ``web.service`` (RFC 2782); so are ``_udp`` and, for a tag, ``_web._blue``
+``web.service``             A, AAAA, SRV and TXT of the instances of ``web`` that are up
+``blue.web.service``        only those with the tag ``blue``; a tag may contain dots
+``_web._tcp.service``       same as ``web.service`` (RFC 2782); likewise ``_udp`` and, for a tag, ``_web._blue``
 ``0a000005.addr``           10.0.0.5: the target of an SRV record has to be a name
 ==========================  ===============================================================
 
-A name with names below it exists, since NXDOMAIN would deny those too (RFC 8020).
+Empty non-terminals exist, because NXDOMAIN would also deny the names under them (RFC 8020).
 
-Host names are flattened into addresses. A CNAME could name only one instance, and must not stand beside the service's
+Host names are flattened into addresses. A CNAME could name only one instance, and cannot coexist with the service's
 SRV and TXT records (RFC 1034, 3.6.2).
 """
 
@@ -36,13 +36,13 @@ from recipes.ctl.sidecar.backends import Backend, read_backend, service_of
 from recipes.ctl.sidecar.resolver import IpAddress, parse_ip
 
 WEIGHT = 2560
-"""The SRV weight of our 1.0, or of a service's smallest weight below that. haproxy divides by 256, and rounds up."""
+"""SRV weight for a weight of 1.0, or for a service's smallest weight if lower. haproxy divides by 256, rounding up."""
 
 TEXT_STRINGS_MAX = 64
-"""Strings in the TXT record of one instance: a message has 64 KiB for all."""
+"""Maximum strings in one instance's TXT record. All records must fit in a 64 KiB message."""
 
 HOST_NAMES = b"."
-"""The subject of the names whose records depend on instances' host names; any change may affect them."""
+"""The cache subject for names whose records depend on instances' host names. Any change may affect them."""
 
 _DESCRIPTIONS = (RdataType.SRV, RdataType.TXT)
 _STRING_BYTES = 255
@@ -50,17 +50,17 @@ _HEXADECIMAL = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
 
 class ServiceZone:
-    """The services as a DNS zone.
+    """The registered services as a DNS zone.
 
     Args:
-        domain: What all names end in.
+        domain: The zone's domain name.
         ttl: The TTL of all records, in seconds.
         resolve: Returns the known addresses of one of the :meth:`external_hosts`, without blocking.
 
     Attributes:
         origin: The domain.
-        ttl: Seconds for which an answer may be kept, a negative one too.
-        soa: The zone's SOA record. Its serial stays, since there are no transfers.
+        ttl: How long a response may be cached, in seconds. Also applies to negative responses.
+        soa: The zone's SOA record. Its serial is constant, because there are no zone transfers.
     """
 
     def __init__(self, domain: str, ttl: int, resolve: Callable[[str], Sequence[IpAddress]]) -> None:
@@ -76,7 +76,7 @@ class ServiceZone:
         self._external: dict[str, str] = {}
 
     def update(self, key: str, value: bytes | None) -> set[bytes]:
-        """Take a registration, or with None its end; return the :meth:`subject` of each name that it concerns."""
+        """Apply a registration, or remove it if ``value`` is None. Return the :meth:`subject` of each affected name."""
         service = to_bytes(service_of(key)).lower()
         instances = self._services.setdefault(service, {})
         old = _parents(service, instances.pop(key)) if key in instances else []
@@ -133,7 +133,7 @@ class ServiceZone:
         return list(map(_address_record, dict.fromkeys(found)))
 
     def is_unresolved(self, name: dns.name.Name) -> bool:
-        """Return whether a name stands for hosts, none of which has a known address."""
+        """Return whether a name maps to hosts of which none has a known address."""
         hosts = self._hosts(name)
         return bool(hosts) and not any(map(self._ips, hosts))
 
@@ -147,9 +147,9 @@ class ServiceZone:
         return host.removesuffix(".").endswith(self._own_suffixes)
 
     def _hosts(self, name: dns.name.Name) -> list[str]:
-        """Return the IP addresses and external hosts behind a name; services may refer to each other, in cycles too."""
+        """Return the IP addresses and external hosts for a name. Services may refer to each other, even in cycles."""
         hosts, names = [], [name]
-        for each in names:  # grows meanwhile
+        for each in names:  # grows during iteration
             match self._labels(each):
                 case [label, b"addr"] if _HEXADECIMAL.fullmatch(label):
                     hosts.append(str(ip_address(bytes.fromhex(label.decode()))))
@@ -162,7 +162,7 @@ class ServiceZone:
         return hosts
 
     def _labels(self, name: dns.name.Name) -> list[bytes]:
-        """Return the labels before the domain in small letters, those of RFC 2782 in the plain form."""
+        """Return the lowercased labels before the domain, with RFC 2782 names converted to the plain form."""
         labels = [label.lower() for label in name.relativize(self.origin).labels]
         marked = [place for place, label in enumerate(labels) if label.startswith(b"_")]
         if len(marked) < 2 or marked[0] != 0 or labels[-1] != b"service":
@@ -172,7 +172,7 @@ class ServiceZone:
         return [*tag, service[0][1:], *service[1:], b"service"]
 
     def _backends(self, labels: Sequence[bytes]) -> list[Backend] | None:
-        """Return the instances that the labels select: by a service's name, or else by a tag and a service's name."""
+        """Return the instances that the labels select: by service name, or else by tag and service name."""
         whole = b".".join(labels)
         if whole in self._services:
             return [one for one in self._services[whole].values() if one]
@@ -219,7 +219,7 @@ def _address_record(address: IpAddress) -> Rdata:
 
 
 def _text_record(backend: Backend) -> Rdata:
-    """Return ``name=value`` strings (RFC 6763, 6.3), without those that are too long for one."""
+    """Return a TXT record of ``name=value`` strings (RFC 6763, 6.3), omitting those that are too long."""
     pairs = [("id", backend.id), ("address", backend.address), ("version", backend.version), *backend.metadata.items()]
     strings = [text for name, value in pairs if value and len(text := to_bytes(f"{name}={value}")) <= _STRING_BYTES]
     return TXT(IN, RdataType.TXT, strings[:TEXT_STRINGS_MAX] or [b""])

@@ -1,6 +1,6 @@
-"""``template``: files that follow the store.
+"""``template``: renders files from the store and keeps them up to date.
 
-``targets`` says which files, ``rendering`` makes their content, ``installing`` puts it in place, ``keeper`` says when.
+``targets`` lists the files, ``rendering`` generates them, ``installing`` replaces them, ``updater`` decides when.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from recipes.ctl.sidecar.template.targets import targets_of
 
 
 def run(invocation: Invocation) -> None:
-    """Write the files, once or until a signal comes."""
+    """Write the files once, or keep them up to date until interrupted."""
     require("jinja2", "Jinja2", "template")
     from recipes.ctl.sidecar.template.updater import FileKeeper
 

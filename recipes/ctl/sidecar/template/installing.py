@@ -1,8 +1,8 @@
-"""Putting new files in place: write them beside the old ones, check, rename, reload; or else put the old ones back.
+"""Installs new files: write them next to the old ones, check, rename and reload; on failure, roll back.
 
-A copy of each old file, or a mark that there was none, lies beside it from before the rename until after the reload.
-One that is found later tells of a process that was killed in between: the file may be neither checked nor loaded, so it
-is installed once more.
+A backup of each old file, or a marker if there was none, exists from before the rename until after the reload. A
+leftover one means that the process was killed in between: the file may be unchecked or not loaded, so it is
+reinstalled.
 
 A file that is a mount point, such as ``/etc/hosts`` in a container, cannot be replaced; it is overwritten in place.
 """
@@ -30,10 +30,10 @@ from recipes.ctl.sidecar.template.targets import TargetFile
 logger = logging.getLogger(__name__)
 
 NEW_FILE = "{file}"
-"""In a check, stands for the new file before it is renamed. A check without it runs after the rename."""
+"""Placeholder in a check command for the new file, before the rename. A check without it runs after the rename."""
 
 OUTPUT_BYTES_MAX = 4096
-"""So much of the end of a failed check's or reload's output is shown."""
+"""How much trailing output of a failed check or reload is shown."""
 
 _CONTENT_ATTRIBUTES = {"security.capability", "security.evm", "security.ima"}  # valid for the old content only
 
@@ -43,7 +43,7 @@ class InstallError(Exception):
 
 
 def content_of(path: Path) -> bytes | None:
-    """Return a file's content, None if there is no file."""
+    """Return a file's content, or None if it does not exist."""
     try:
         return read_file(path, INPUT_LARGE_FILE_BYTES_MAX)
     except FileNotFoundError:
@@ -51,16 +51,16 @@ def content_of(path: Path) -> bytes | None:
 
 
 def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], seconds: float) -> list[TargetFile]:
-    """Give files with the same reload command their contents, all or none; return those that changed.
+    """Install files that share a reload command, all or nothing. Return the files that changed.
 
     Args:
-        contents: What each file is to have.
+        contents: The new content of each file.
         environ: The environment of the commands.
-        seconds: How long each command may take.
+        seconds: The timeout for each command.
 
     Raises:
-        InstallError: a command failed; the old files are back.
-        OSError: a file cannot be written; likewise.
+        InstallError: A command failed. The old files have been restored.
+        OSError: A file cannot be written. The old files have been restored.
     """
     changed = [target for target, content in contents.items() if not _is_installed(target, content)]
     if not changed:
@@ -95,12 +95,12 @@ def _is_unfinished(target: TargetFile) -> bool:
 
 
 def _beside(target: TargetFile, role: str) -> Path:
-    """Return a name that neither ``*`` nor ``*.conf`` includes."""
+    """Return a hidden sibling path that matches neither ``*`` nor ``*.conf``."""
     return target.destination.with_name(f".{target.destination.name}.kvctl-{role}")
 
 
 def _replace(target: TargetFile, undo: ExitStack) -> None:
-    """Rename the new file, in such a way that going back needs no space on the disk."""
+    """Rename the new file into place, such that a rollback needs no free disk space."""
     path, old = target.destination, _beside(target, "old")
     if not _is_unfinished(target) and (present := content_of(path)) is not None:
         copy = _beside(target, "copy")
@@ -119,7 +119,7 @@ def _replace(target: TargetFile, undo: ExitStack) -> None:
 
 def _restore(old: Path, path: Path) -> None:
     if content_of(old) == content_of(path) and old.stat().st_mode == path.stat().st_mode:
-        old.unlink()  # the file may be one that cannot be replaced
+        old.unlink()  # the destination may not be replaceable
     else:
         _move(old, path)
 
@@ -142,7 +142,7 @@ def _move(source: Path, path: Path) -> None:
 
 
 def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
-    """Make a durable file with the owner, attributes and (unless one is given) mode of another, if that exists."""
+    """Write and fsync a file. Copy the owner, attributes and default mode from ``like``, if it exists."""
     model = like.stat() if like.exists() else None
     if mode is None and model is not None:
         mode = stat.S_IMODE(model.st_mode)
@@ -176,8 +176,8 @@ def _copy_attributes(source: Path, path: Path) -> None:
                     os.removexattr(path, name)
             except OSError as error:
                 if is_acl:
-                    raise OSError(f"the ACL of {source} cannot be kept: {error.strerror}") from None
-                logger.warning("%s loses its extended attribute %s: %s", source, name, error.strerror)
+                    raise OSError(f"cannot preserve the ACL of {source}: {error.strerror}") from None
+                logger.warning("%s: cannot preserve the extended attribute %s: %s", source, name, error.strerror)
 
 
 def _attributes(path: Path) -> dict[str, bytes]:
@@ -192,7 +192,7 @@ def _attributes(path: Path) -> dict[str, bytes]:
 
 
 def _run(commands: Sequence[str], environ: Mapping[str, str], seconds: float) -> None:
-    """Run shell commands in turn. What one leaves running, such as the server that it started, stays."""
+    """Run shell commands in sequence. Background processes that they start, such as a server, keep running."""
     for command in filter(None, commands):
         with tempfile.TemporaryFile() as output:  # such a server would hold a pipe open
             process = subprocess.Popen(
@@ -207,7 +207,7 @@ def _run(commands: Sequence[str], environ: Mapping[str, str], seconds: float) ->
             try:
                 if process.wait(seconds) == 0:
                     continue
-                outcome = f"ended with exit code {process.returncode}"
+                outcome = f"failed with exit code {process.returncode}"
             except subprocess.TimeoutExpired:
                 if sys.platform == "win32":
                     process.kill()

@@ -1,8 +1,8 @@
-"""The content of a file: Jinja2, with functions that read the store.
+"""Renders a file with Jinja2, using template functions that read the store.
 
-A list that has become empty keeps its last entries, so that one lost service neither empties the file nor holds up the
-changes of the others. At the start no last entries are known: then an empty list leaves an existing file as it is.
-So does a round in which ``resolve()`` finds no address for any host.
+A list that becomes empty keeps its last entries, so that one lost service neither empties the file nor blocks updates
+for the others. At startup there are no last entries, so an empty list leaves an existing file unchanged. So does a
+round in which ``resolve()`` finds no address for any host.
 """
 
 from __future__ import annotations
@@ -41,27 +41,27 @@ _RESOLVED = "resolve()"
 
 
 class RenderError(Exception):
-    """A template gives no content that may be written; the text says where and why."""
+    """A template failed to render usable content. The message gives the location and the reason."""
 
 
 class _Undefined(jinja2.StrictUndefined):
-    """Fails also as a part of a list that is printed."""
+    """A ``StrictUndefined`` that also raises when printed inside a list."""
 
     def __repr__(self) -> str:
         return str(self)
 
 
 class FileRenderer:
-    """Renders one file, again and again.
+    """Renders one file, keeping state between renders.
 
     Args:
         target: The file and its template.
         read: Returns the values of a selection by key.
         resolve: Returns the IP addresses of each host; none for one that cannot be resolved.
-        environ: What ``env`` reads.
+        environ: The variables available through ``env``.
 
     Raises:
-        RenderError: the template cannot be read or parsed.
+        RenderError: The template cannot be read or parsed.
     """
 
     def __init__(
@@ -106,12 +106,12 @@ class FileRenderer:
             raise self._explain(error) from None
 
     def render(self, present: bytes | None) -> bytes:
-        """Return the content, given what the file has now (None if there is no file).
+        """Return the new content, given the file's current content (None if it does not exist).
 
         Raises:
-            RenderError: the template failed, or would empty a list in the file.
-            UnavailableError: the template reads something for the first time, and no server answers.
-            DeadlineExceededError: likewise.
+            RenderError: The template failed, or would empty a list in the file.
+            UnavailableError: The template reads uncached keys while the cluster is unreachable.
+            DeadlineExceededError: Such a read timed out.
         """
         self._lists = {}
         try:
@@ -124,13 +124,13 @@ class FileRenderer:
         if self._last_lists is not None:
             empty = [call for call in empty if call == _RESOLVED]
         if empty and present and present != content:
-            raise RenderError(f"{empty[0]} is empty; --allow-empty writes the file all the same")
+            raise RenderError(f"{empty[0]} is empty; use --allow-empty to write the file anyway")
         self._last_lists = self._lists
         self._kept &= self._lists.keys()
         return content
 
     def _load(self, name: str) -> tuple[str, str, Callable[[], bool]]:
-        """Return a template's text, its path, and a function that says whether the file still has this text."""
+        """Return a template's source, its path, and a function that checks whether it is up to date."""
         path = self._target.source.parent / name
         text = _text_of(path)
         if not text and path == self._target.source:
@@ -145,7 +145,7 @@ class FileRenderer:
         return RenderError(f"{place}{kind}{error}")
 
     def _guard(self, call: str, entries: Entries, allow_empty: bool) -> Entries:
-        """Return the entries of a list, or its last ones if it must not become empty."""
+        """Return a list's entries, or its last known entries if it is empty and that is not allowed."""
         if allow_empty or self._target.allow_empty:
             return entries
         if entries:
@@ -158,7 +158,7 @@ class FileRenderer:
         self._lists[call] = entries
         return copy(entries)
 
-    # What templates call. Arguments pass through str(), which raises for a name that is not defined.
+    # Template functions. Arguments pass through str(), which raises for an undefined name.
 
     def _service(self, name: str, tag: str = "", *, resolve: bool = False, allow_empty: bool = False) -> list[Backend]:
         records = self._read(Selection(Native().prefix(str(name)), True))
@@ -205,7 +205,7 @@ class FileRenderer:
 
     def _below(self, folder: str) -> dict[str, str]:
         if not folder:
-            raise ValueError("name a folder, such as 'app/'")
+            raise ValueError("specify a folder, such as 'app/'")
         prefix = folder.removesuffix("/") + "/"
         records = sorted(self._read(Selection(prefix, True)).items())
         return {key.removeprefix(prefix): to_text(value) for key, value in records if key != prefix}
@@ -251,7 +251,7 @@ def _untyped(parsed: object) -> object:
 
 
 def _plain(value: object) -> object:
-    """Return what JSON has for a value that it does not know."""
+    """Convert a value that is not JSON-serializable."""
     if isinstance(value, Backend):
         return dataclasses.asdict(value)
     return list(value) if isinstance(value, Iterable) else str(value)

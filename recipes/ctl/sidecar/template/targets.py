@@ -1,4 +1,4 @@
-"""Which files are made from which templates: by arguments, or by a TOML file."""
+"""Maps templates to destination files, from arguments or a TOML file."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _SETTINGS = {"source": str, "destination": str, "check": str, "reload": str, "mo
 
 @dataclass(frozen=True, slots=True)
 class TargetFile:
-    """A file to keep current.
+    """A file to keep up to date.
 
     Attributes:
         source: The template.
-        destination: The file, after symbolic links.
-        check: The shell command that accepts a new content; empty for none.
-        reload: The shell command that makes a program read the file; empty for none.
-        mode: The file's permissions; None to keep those that it has.
+        destination: The output file, with symbolic links resolved.
+        check: The shell command that validates new content; empty for none.
+        reload: The shell command that reloads the program; empty for none.
+        mode: The file's permissions; None to keep the existing ones.
         allow_empty: Whether a list may become empty.
     """
 
@@ -39,10 +39,10 @@ class TargetFile:
 
 
 def targets_of(words: Sequence[str], flags: FlagSet) -> list[TargetFile]:
-    """Return the files that a command line names; flags count for each one that does not say otherwise.
+    """Return the target files of a command line. Flags supply the defaults for each file.
 
     Raises:
-        CommandError: an argument or the TOML file is wrong.
+        CommandError: An argument or the TOML file is invalid.
     """
     defaults: dict[str, object] = {name: flags.text(name) for name in ("check", "reload", "mode")}
     defaults["allow-empty"] = flags.on("allow-empty")
@@ -59,13 +59,13 @@ def targets_of(words: Sequence[str], flags: FlagSet) -> list[TargetFile]:
     taken = {target.source.resolve() for target in targets}
     for target in targets:
         if target.destination in taken:
-            raise bad_args(f"{target.destination} is named twice: give each template a file of its own")
+            raise bad_args(f"{target.destination} is used twice: each template needs its own destination")
         taken.add(target.destination)
     return targets
 
 
 def groups_of(targets: Sequence[TargetFile]) -> list[list[TargetFile]]:
-    """Return the files that change together: those with the same reload command."""
+    """Group the files by reload command. Each group is updated together."""
     groups: dict[str | Path, list[TargetFile]] = {}
     for target in targets:
         groups.setdefault(target.reload or target.destination, []).append(target)
@@ -76,7 +76,9 @@ def _pair(word: str) -> dict[str, object]:
     drive, rest = os.path.splitdrive(word)
     source, _, destination = rest.partition(":")
     if not source or not destination or ":" in os.path.splitdrive(destination)[1]:
-        raise bad_args(f"{word}: give TEMPLATE:FILE, such as web.j2:/etc/nginx/web.conf, and a command with --reload")
+        raise bad_args(
+            f"{word}: expected TEMPLATE:FILE, such as web.j2:/etc/nginx/web.conf; use --reload for a command"
+        )
     return {"source": drive + source, "destination": destination}
 
 
@@ -88,26 +90,26 @@ def _tables(path: Path) -> Iterator[dict[str, object]]:
         raise ValueError(f"{error}{typographic_hint(text)}") from None
     tables = document.pop("template", [])
     if document or not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
-        raise ValueError(f"{next(iter(document), 'template')}: all settings stand below a line [[template]]")
+        raise ValueError(f"{next(iter(document), 'template')}: all settings must be in a [[template]] table")
     for number, table in enumerate(tables, 1):
         for name, value in table.items():
             if name not in _SETTINGS:
-                raise ValueError(f"template {number}: unknown setting {name}; there are {', '.join(_SETTINGS)}")
+                raise ValueError(f"template {number}: unknown setting {name}; expected {', '.join(_SETTINGS)}")
             if not isinstance(value, _SETTINGS[name]):
-                wanted = "true or false" if _SETTINGS[name] is bool else "a text in quotes"
+                wanted = "true or false" if _SETTINGS[name] is bool else "a quoted string"
                 raise ValueError(f"template {number}: {name} must be {wanted}")
         if not table.get("source") or not table.get("destination"):
-            raise ValueError(f"template {number}: give source and destination")
+            raise ValueError(f"template {number}: source and destination are required")
         yield table
 
 
 def _target(settings: dict[str, object], folder: Path) -> TargetFile:
     source, destination = (folder / os.path.expanduser(str(settings[name])) for name in ("source", "destination"))
     if os.path.exists(destination) and not destination.is_file():
-        raise bad_args(f"{destination} is no ordinary file: name one; --dry-run prints instead of writing")
+        raise bad_args(f"{destination} is not a regular file; use --dry-run to print instead of writing")
     mode = str(settings["mode"])
     if mode and not re.fullmatch("0?[0-7]{3}", mode):
-        raise bad_args(f"mode {mode}: give three octal digits, such as 640")
+        raise bad_args(f"mode {mode}: expected three octal digits, such as 640")
     return TargetFile(
         source,
         Path(os.path.realpath(destination)),

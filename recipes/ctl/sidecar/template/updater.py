@@ -1,4 +1,4 @@
-"""When files are written. A round renders and installs all of them, on a thread; the loop follows the store."""
+"""Schedules file updates. Each round renders and installs all files in a thread; the event loop watches the store."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from recipes.ctl.sidecar.view import Selection, SteadyView
 from recipes.errors import ClientError, DeadlineExceededError
 
 URGENT_SECONDS = 0.2
-"""After an outage changes wait only so long, for those that other watches bring of the same moment."""
+"""Debounce delay after an outage: just long enough for the other watches to deliver their changes."""
 
 RETRY_SECONDS_MIN = 2.0
 RETRY_SECONDS_MAX = 60.0
-"""After a failed write, check or reload, the delay before the next attempt doubles between these."""
+"""Bounds of the exponential backoff after a failed write, check or reload."""
 
 FIRST_LOOKUP_SECONDS = 10.0
 LOOKUP_SECONDS = 1.0
-"""How long the first round, and a later one, waits for a new host name. A slower response causes another round."""
+"""How long the first round and later rounds wait for a new host name. A slower lookup triggers another round."""
 
 
 class Debouncer:
-    """Gathers changes until none has come for ``quiet_seconds``, or the first is ``seconds_max`` old."""
+    """Batches changes until there have been none for ``quiet_seconds``, or the first is ``seconds_max`` old."""
 
     def __init__(self, quiet_seconds: float, seconds_max: float) -> None:
         self._quiet_seconds = quiet_seconds
@@ -46,7 +46,7 @@ class Debouncer:
         self._due = asyncio.Event()
 
     def note(self, *, is_urgent: bool = False) -> None:
-        """Take note of a change."""
+        """Record a change."""
         loop = asyncio.get_running_loop()
         self._latest = min(self._latest, loop.time() + (URGENT_SECONDS if is_urgent else self._seconds_max))
         if self._timer is not None:
@@ -54,17 +54,17 @@ class Debouncer:
         self._timer = loop.call_at(min(self._latest, loop.time() + self._quiet_seconds), self._due.set)
 
     async def wait(self) -> None:
-        """Return when changes are due."""
+        """Wait until the batched changes are due."""
         await self._due.wait()
         self._due.clear()
         self._latest = math.inf
 
 
 class FileKeeper:
-    """Keeps files current.
+    """Keeps the target files up to date.
 
     Raises:
-        CommandError: a template cannot be read or parsed.
+        CommandError: A template cannot be read or parsed.
     """
 
     def __init__(self, invocation: Invocation, client: Client, targets: Sequence[TargetFile]) -> None:
@@ -89,10 +89,10 @@ class FileKeeper:
             raise CommandError(EXIT_INVALID_INPUT, str(error)) from None
 
     async def follow(self) -> None:
-        """Write the files immediately, after changes and failures, and at SIGHUP, until cancelled.
+        """Write the files now, and again after changes, failures and SIGHUP, until cancelled.
 
         Raises:
-            CommandError: the servers refused a read before all files were written once. No change would ever follow.
+            CommandError: A read was rejected before all files were first written, so no change would trigger a retry.
         """
         was_current, delay = False, RETRY_SECONDS_MIN
         on_hangup(lambda: self._changes.note(is_urgent=True))
@@ -114,16 +114,16 @@ class FileKeeper:
             raise
 
     def _notify_if_ready(self) -> None:
-        """Notify systemd once every file exists, even if it is an earlier one that had to stay."""
+        """Notify systemd once every file exists, even if an outdated version had to be kept."""
         if not self._is_ready and all(os.path.exists(target.destination) for target in self._renderers):
             self._is_ready = True
             notify_ready()
 
     async def update(self) -> bool:
-        """Write what has changed; return whether all files are current.
+        """Write the files that have changed. Return whether all files are up to date.
 
         Raises:
-            ClientError: no server answers for what a template reads for the first time.
+            ClientError: A template reads uncached keys while the cluster is unreachable.
         """
         self._read_in_round, self._hosts_in_round = {}, set()
         self._was_refused = self._needs_retry = False
@@ -143,7 +143,7 @@ class FileKeeper:
         return is_current
 
     async def aclose(self) -> None:
-        """Stop following the store."""
+        """Stop watching the store."""
         self._resolver.close()
         await self._view.close()
 
@@ -154,7 +154,7 @@ class FileKeeper:
         found = {host: self._resolver.addresses(host) for host in hosts}
         return {host: [str(ip) for ip in ips if ip.version == ips[0].version] for host, ips in found.items()}
 
-    # on the thread
+    # run in the worker thread
 
     def _read(self, selection: Selection) -> Mapping[str, bytes]:
         if selection not in self._read_in_round:
@@ -184,7 +184,7 @@ class FileKeeper:
         except (RenderError, InstallError, OSError) as error:
             self._needs_retry |= not isinstance(error, RenderError)
             names = ", ".join(str(target.destination) for target in group)
-            self._invocation.complain(f"{names} left unchanged, since {error}")
+            self._invocation.complain(f"{names} left unchanged: {error}")
             return False
         return True
 
