@@ -169,7 +169,7 @@ def help_command(invocation: Invocation) -> None:
         from recipes.ctl.core.usage import usage
 
         topics = " ".join(f"`{word}`" for word in invocation.words)
-        invocation.complain(f"Unknown help topic [{topics}]\n{usage(root).rstrip()}")
+        invocation.eprint(f"Unknown help topic [{topics}]\n{usage(root).rstrip()}")
         return
     _show_help(invocation.stdout, command)
 

@@ -13,7 +13,7 @@ from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
 
 SECOND = 10**9
 
-_TURN_FLAGS = (
+_ACQUIRE_FLAGS = (
     Flag("owner", "", "owner name shown to operators (default: user, host and process)"),
     Flag("try", False, "do not wait; exit with code 75 if another client holds it"),
     Flag("timeout", 0, "exit with code 75 after waiting this long (default: no limit)", kind=DURATION),
@@ -641,7 +641,7 @@ def build(program: str = "kvctl") -> Command:
                 flags=(
                     Flag("ttl", 10, "timeout for session"),
                     Flag("stop-on-loss", False, "send the command one SIGTERM when the lock is lost, and never kill"),
-                    *_TURN_FLAGS,
+                    *_ACQUIRE_FLAGS,
                 ),
                 group=CONCURRENCY,
             ),
@@ -652,7 +652,7 @@ def build(program: str = "kvctl") -> Command:
                 flags=(
                     Flag("listen", False, "observation mode", short="l"),
                     Flag("ttl", 60, "timeout for the leader's session"),
-                    *_TURN_FLAGS,
+                    *_ACQUIRE_FLAGS,
                 ),
                 long="Holds leadership until interrupted, or while a command runs:\n\n$ kvctl elect NAME PROPOSAL "
                 "-- ./job",

@@ -74,7 +74,7 @@ async def test_a_mirror_has_all_keys_and_follows(way: str) -> None:
                 process.send_signal(signal.SIGINT)
                 assert process.stderr is not None
                 said = process.stderr.read()
-            where = re.search(r"up to revision \d+; to go on from there: (--rev=\d+)", said)
+            where = re.search(r"up to revision \d+; resume with (--rev=\d+)", said)
             assert where is not None, said
             await ours.delete("app/0502")
             await ours.put("app/0503", "while nobody mirrored")

@@ -33,11 +33,11 @@ def test_a_healthy_member_is_taken_or_else_the_last_one(kind: str, tmp_path: Pat
 
         assert kvctl("put", "k", "v", "--command-timeout=60s") == "OK\n"
         first.stop()
-        while "may lack the last writes" in (said := save_from(second.endpoint)):
+        while "may be missing the latest writes" in (said := save_from(second.endpoint)):
             assert f"{second.endpoint} is unhealthy" in said
         assert f"{first.endpoint} is unhealthy" in said
         third.kill()
-        assert "may lack the last writes" in save_from(second.endpoint)
+        assert "may be missing the latest writes" in save_from(second.endpoint)
         second.kill()
-        assert "none of the endpoints" in kvctl("snapshot", "save", f"{tmp_path}/none.db", "--dial-timeout=50ms")
+        assert "no endpoint can provide" in kvctl("snapshot", "save", f"{tmp_path}/none.db", "--dial-timeout=50ms")
         assert not list(tmp_path.glob("none*"))

@@ -161,7 +161,7 @@ async def test_a_passphrase_is_asked_for_on_a_terminal(
     monkeypatch.setattr(getpass, "getpass", lambda prompt: next(typed))
     put = ("put", "k", "v", f"--cacert={ca.cert}", f"--cert={encrypted.cert}")
     async with node(tmp_path, shown, trusted_ca_file=str(ca.cert)) as server:
-        assert "not its passphrase" in (await kvctl(server.client_url, *put, f"--key={encrypted.key}"))[2]
+        assert "passphrase is incorrect" in (await kvctl(server.client_url, *put, f"--key={encrypted.key}"))[2]
         assert await kvctl(server.client_url, *put, f"--key={encrypted.key}") == (0, "OK\n", "")
         assert "key does not match" in (await kvctl(server.client_url, *put, f"--key={ca.key}"))[2]
 

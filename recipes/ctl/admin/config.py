@@ -30,11 +30,11 @@ def history(invocation: Invocation) -> None:
     limit = invocation.flags.number("limit")
 
     async def read(store: ConfigStore) -> list[dict[str, Json]]:
-        refused: dict[int, list[Json]] = {}
+        rejected: dict[int, list[Json]] = {}
         for refusal in await store.refusals():
-            refused.setdefault(refusal.version, []).append(f"{refusal.instance}: {refusal.reason}")
+            rejected.setdefault(refusal.version, []).append(f"{refusal.instance}: {refusal.reason}")
         return [
-            {**_record(store, entry), "refused": refused.get(entry.version, [])}
+            {**_record(store, entry), "refused": rejected.get(entry.version, [])}
             for entry in await store.history(limit=limit)
         ]
 
@@ -44,7 +44,7 @@ def history(invocation: Invocation) -> None:
         columns.append("refused")
     show(invocation, records, columns)
     if not records:
-        invocation.complain(f"there is no configuration at {_full_key(invocation)}{_elsewhere(invocation)}")
+        invocation.eprint(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
 
 
 def _record(store: ConfigStore, entry: ConfigVersion) -> dict[str, Json]:
@@ -145,7 +145,7 @@ def _change(
     async def work(store: ConfigStore) -> tuple[int, list[ConfigRefusal]]:
         has_schema = await _check(invocation, store, document)
         if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
-            invocation.complain(f"{store.key} is new{_elsewhere(invocation)}")
+            invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
         version = await change(store)
         # Without a schema, no application reports rejections.
         return version, await store.wait_refusals(version, seconds=seconds) if has_schema and seconds > 0 else []
@@ -153,9 +153,9 @@ def _change(
     version, refusals = _with_store(invocation, work)
     _done(invocation, done, version)
     if refusals:
-        told = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
+        details = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
         raise CommandError(
-            EXIT_ERROR, f"version {version} was rejected; these instances keep their previous one:{told}"
+            EXIT_ERROR, f"version {version} was rejected; these instances keep their previous one:{details}"
         )
 
 
@@ -174,19 +174,19 @@ async def _check(invocation: Invocation, store: ConfigStore, document: str | Non
             raise
         return False  # write access to the configuration does not imply read access to its schema
     if report.problems and not invocation.flags.on("unchecked"):
-        told = "".join(f"\n  {problem}" for problem in report.problems)
+        details = "".join(f"\n  {problem}" for problem in report.problems)
         raise CommandError(
             EXIT_ERROR,
-            f"not stored: the document does not match the schema in {schema_key(store.key)}:{told}"
+            f"not stored: the document does not match the schema in {schema_key(store.key)}:{details}"
             f"\nuse --unchecked to store it anyway",
         )
     for name, meant in report.unknown_fields.items():
         hint = f": did you mean {meant!r}?" if meant else ""
-        invocation.complain(f"warning: unknown field {name!r} has no effect{hint}")
+        invocation.eprint(f"warning: unknown field {name!r} has no effect{hint}")
     if document.strip() == "":
-        invocation.complain("warning: the document is empty, so every field has its default")
+        invocation.eprint("warning: the document is empty, so every field has its default")
     for name in report.repeated_fields:
-        invocation.complain(f"warning: duplicate field {name!r}; the last value is used")
+        invocation.eprint(f"warning: duplicate field {name!r}; the last value is used")
     return report.has_schema
 
 
@@ -194,7 +194,7 @@ def _full_key(invocation: Invocation) -> str:
     return invocation.flags.text("namespace") + invocation.words[0]
 
 
-def _elsewhere(invocation: Invocation) -> str:
+def _namespace_hint(invocation: Invocation) -> str:
     """Return a hint that the configuration may be in a namespace."""
     if invocation.flags.text("namespace"):
         return ""
@@ -213,12 +213,12 @@ def _with_store(invocation: Invocation, work: Callable[[ConfigStore], Coroutine[
         try:
             return await work(store)
         except ConfigInvalidError as error:
-            raise CommandError(EXIT_ERROR, f"{error}{_other_format(invocation)}") from None
+            raise CommandError(EXIT_ERROR, f"{error}{_format_hint(invocation)}") from None
 
     return connected(invocation, run)
 
 
-def _other_format(invocation: Invocation) -> str:
+def _format_hint(invocation: Invocation) -> str:
     """Return a hint for a validation error if the file's extension implies a different format than the key's."""
     key, *files = invocation.words
     flags = invocation.flags

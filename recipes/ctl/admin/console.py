@@ -43,7 +43,7 @@ def run(invocation: Invocation) -> None:
         key_file=key_file,
     )
     if not (options.is_local or cert_file):
-        invocation.complain(
+        invocation.eprint(
             "This console is exposed to other machines without encryption, so passwords are sent in plain text: "
             "set --cert-file and --key-file, or put it behind a TLS proxy"
         )
@@ -112,7 +112,7 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
     on_stop_signals(lambda _: stop.set(), sigquit=True)
     async with await _started(connection, options, is_fixed="listen" in invocation.flags.given) as console:
         if invocation.flags.on("attached"):
-            threading.Thread(target=_end_with, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
+            threading.Thread(target=_stop_at_eof, args=(invocation.stdin.fileno(), loop, stop), daemon=True).start()
         invocation.line(f"The console is at {console.url} (press Ctrl-C to stop)")
         invocation.stdout.flush()
         if invocation.flags.on("open") and _has_display():
@@ -120,7 +120,7 @@ async def _serve(invocation: Invocation, connection: Connection, options: Option
         await stop.wait()
 
 
-def _end_with(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+def _stop_at_eof(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
     """Set ``stop`` at end of input. Runs in a thread, because the Windows event loop cannot poll a pipe."""
     while os.read(source, 4096):
         pass

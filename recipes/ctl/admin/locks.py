@@ -31,7 +31,7 @@ def release(invocation: Invocation) -> None:
     """Print a lock's holder and delete its key. The lease is not revoked: other keys may be attached to it."""
     name = one_name(invocation, "lock")
     if name is None:  # treat "release" as an ordinary prefix
-        invocation.complain("to release a lock, specify its name: kvctl locks release NAME")
+        invocation.eprint("to release a lock, specify its name: kvctl locks release NAME")
         invocation.words.append("release")
         locks(invocation)
         return

@@ -20,7 +20,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.live_catalog import Survey
 from recipes.inventory.metrics import RecipeCollector
 
-TELL_SECONDS = 1.0
+POLL_SECONDS = 1.0
 """Poll interval for reporting that the cluster became unreachable or recovered."""
 
 
@@ -91,9 +91,9 @@ async def _serve(
         while not stop.is_set():
             if survey.tried.is_set() and bool(survey.problem) != is_lost:
                 is_lost = not is_lost
-                invocation.complain(f"recipes_up is 0: {survey.problem}" if is_lost else "recipes_up is 1 again")
+                invocation.eprint(f"recipes_up is 0: {survey.problem}" if is_lost else "recipes_up is 1 again")
             with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), TELL_SECONDS)
+                await asyncio.wait_for(stop.wait(), POLL_SECONDS)
     finally:
         server.stop()
         await server.close_all_connections()

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-NAMED_MAX = 5
+SUGGESTIONS_MAX = 5
 """Maximum number of namespaces to suggest, largest first."""
 
 
@@ -48,9 +48,9 @@ def listed(
             try:
                 async with asyncio.timeout(invocation.timeout):
                     for what, advice in await read_growth(client, kind, name):
-                        invocation.complain(readable(f"Warning: {what}. {advice}"))
+                        invocation.eprint(readable(f"Warning: {what}. {advice}"))
                     for hint in [] if found else await _hints(client, kind, name):
-                        invocation.complain(readable(hint))
+                        invocation.eprint(readable(hint))
             except (RecipeError, TimeoutError) as error:  # the list itself is still correct
                 logger.debug("failed to read the hints for a list: %r", error)
         return found
@@ -64,12 +64,12 @@ async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str
     if to_text(client.namespace) in counts:
         return []
     hints = []
-    for namespace, count in counts.most_common(NAMED_MAX):
+    for namespace, count in counts.most_common(SUGGESTIONS_MAX):
         what = kind.counted(count) if name is None else f"{name} is"
         if namespace:
             hints.append(f"{what} under {namespace}: use --namespace {shlex.quote(namespace)} or set KVCTL_NAMESPACE")
         else:
             hints.append(f"{what} outside all namespaces: use --namespace ''")
-    if len(counts) > NAMED_MAX:
-        hints.append(f"and more in {many(len(counts) - NAMED_MAX, 'other namespace')}")
+    if len(counts) > SUGGESTIONS_MAX:
+        hints.append(f"and more in {many(len(counts) - SUGGESTIONS_MAX, 'other namespace')}")
     return hints

@@ -162,7 +162,7 @@ class FlagSet:
             raise FlagError(f"bad flag syntax: {argument}")
         flag = self._flags.get(name)
         if flag is None:
-            raise FlagError(f"unknown flag: --{name}{self._meant(name)}")
+            raise FlagError(f"unknown flag: --{name}{self._suggestion(name)}")
         if not equals:
             if flag.kind == BOOL:
                 text = "true"
@@ -191,7 +191,7 @@ class FlagSet:
                 raise FlagError(f"flag needs an argument: '{letter}' in -{group}")
             self.set(flag.name, text)
 
-    def _meant(self, name: str) -> str:
+    def _suggestion(self, name: str) -> str:
         from difflib import get_close_matches  # only needed on errors
 
         found = get_close_matches(name.lower(), self._flags, n=1)

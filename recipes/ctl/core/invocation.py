@@ -77,7 +77,7 @@ class Invocation:
         self.write(text)
         self.stdout.write(b"\n")
 
-    def complain(self, text: str) -> None:
+    def eprint(self, text: str) -> None:
         """Print a line to standard error."""
         if (log := self._log) is not None:
             log.write(text + "\n")
@@ -88,7 +88,7 @@ class Invocation:
 
     @contextmanager
     def background_log(self) -> Iterator[None]:
-        """Make :meth:`complain`, logging and warnings non-blocking in the block. For all long-running commands."""
+        """Make :meth:`eprint`, logging and warnings non-blocking in the block. For all long-running commands."""
         from recipes.ctl.core.log import BackgroundLog
 
         is_own = self.stderr is getattr(sys.stderr, "buffer", None)

@@ -45,14 +45,14 @@ class Program:
 
     def wait(self, client: Client | None = None) -> int:
         """Wait for the exit status (negative for a signal), servicing ``client``'s connection in the meantime."""
-        captured = self._process.communicate() if client is None else self._wait_beside(client)
+        captured = self._process.communicate() if client is None else self._wait_polling(client)
         for stream, text in zip(self._streams, captured, strict=True):
             if text:
                 stream.write(text)
                 stream.flush()
         return self._process.returncode
 
-    def _wait_beside(self, client: Client) -> tuple[bytes, bytes]:
+    def _wait_polling(self, client: Client) -> tuple[bytes, bytes]:
         captured: list[tuple[bytes, bytes]] = []
         wake = client.waker()
 

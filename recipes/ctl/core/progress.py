@@ -7,7 +7,7 @@ import time
 from recipes.ctl.core.gotext import human_bytes
 from recipes.ctl.core.invocation import Invocation
 
-PATIENCE_SECONDS = 2.0
+DELAY_SECONDS = 2.0
 TERMINAL_SECONDS = 0.2
 LOG_SECONDS = 10.0
 """Interval between progress lines when stderr is not a terminal, as in the log of a scheduled job."""
@@ -25,20 +25,20 @@ class ProgressLine:
         self._stderr = invocation.stderr
         self._is_terminal = self._stderr.isatty()
         self._done = done
-        self._next = time.monotonic() + PATIENCE_SECONDS
+        self._next = time.monotonic() + DELAY_SECONDS
         self._shown = False
 
     def __call__(self, done_bytes: int, total_bytes: int) -> None:
         """Report progress in bytes."""
         if self.is_due():
             share = 100 * done_bytes // max(1, total_bytes)
-            self.tell(f"{human_bytes(done_bytes)} of {human_bytes(total_bytes)} ({share}%)")
+            self.report(f"{human_bytes(done_bytes)} of {human_bytes(total_bytes)} ({share}%)")
 
     def is_due(self) -> bool:
         """Return whether the next update is due."""
         return time.monotonic() >= self._next
 
-    def tell(self, how_much: str) -> None:
+    def report(self, how_much: str) -> None:
         """Print a progress update."""
         self._next = time.monotonic() + (TERMINAL_SECONDS if self._is_terminal else LOG_SECONDS)
         self._write(f"{self._done} {how_much}")

@@ -82,7 +82,7 @@ class ResumingWatches:
             if error is not None and error.sent and not self._client.recover(error.code, error.message):
                 raise CallError(error.code, error.message)
             self._stream = None
-            self._client.pause()
+            self._client.backoff()
             if any(not watch.cancelled for watch in self._watches):
                 self._open()
 
@@ -165,13 +165,13 @@ def next_events(client: Client, request: rpc_pb2.WatchCreateRequest) -> list[kv_
     watcher = ResumingWatches(client)
     watch = watcher.add(request)
 
-    def told() -> bool:
+    def has_responses() -> bool:
         watcher.pump()
         return bool(watch.responses) or client.interrupted
 
     try:
         while True:
-            client.wait(told)
+            client.wait(has_responses)
             if client.interrupted:
                 raise CallError(Code.CANCELLED, CANCELLED_TEXT)
             response = watch.responses.popleft()

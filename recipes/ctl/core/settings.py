@@ -20,7 +20,7 @@ PASSPHRASE_BYTES_MAX = 1023
 """The size of OpenSSL's passphrase buffer."""
 
 
-class Asker(Protocol):
+class ClientContext(Protocol):
     """The part of an invocation that is needed to build a client: flags, prompts and warnings."""
 
     @property
@@ -32,28 +32,28 @@ class Asker(Protocol):
         """Prompt for a password."""
         ...
 
-    def complain(self, text: str) -> None:
+    def eprint(self, text: str) -> None:
         """Print a line to standard error."""
         ...
 
 
-def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
+def make_client(caller: ClientContext, endpoints: list[str] | None = None) -> Client:
     """Create the client without connecting.
 
     Args:
-        asker: Provides the flags and prompts.
+        caller: Provides the flags and prompts.
         endpoints: Overrides ``--endpoints``.
 
     Raises:
         CommandError: A setting is invalid.
     """
-    flags = asker.flags
+    flags = caller.flags
     if flags.text("discovery-srv"):
         raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: list the servers with --endpoints")
     if endpoints is None:
         endpoints = endpoints_of(flags)
     tls = tls_context(flags)
-    credentials = credentials_of(asker)
+    credentials = credentials_of(caller)
     if not endpoints:
         raise CommandError(EXIT_BAD_CONNECTION, "etcdclient: no available endpoints")
     return Client(
@@ -63,10 +63,10 @@ def make_client(asker: Asker, endpoints: list[str] | None = None) -> Client:
         dial_timeout=flags.seconds("dial-timeout"),
         keepalive_seconds=flags.seconds("keepalive-time"),
         keepalive_timeout_seconds=flags.seconds("keepalive-timeout"),
-        warn=asker.complain,
+        warn=caller.eprint,
         token=flags.text("auth-jwt-token"),
         request_bytes_max=request_bytes_max(flags),
-        answer_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
+        response_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
     )
 
 
@@ -200,16 +200,16 @@ def http_tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     return context
 
 
-def credentials_of(asker: Asker, whose: str = "") -> Credentials | None:
+def credentials_of(caller: ClientContext, whose: str = "") -> Credentials | None:
     """Return the credentials, prompting for the password if necessary. Return None if no user is set.
 
     Args:
-        asker: Provides the flags and prompts.
+        caller: Provides the flags and prompts.
         whose: The flag prefix: ``dest-`` for a mirror's destination.
     """
-    user, password = asker.flags.text(f"{whose}user"), asker.flags.text(f"{whose}password")
+    user, password = caller.flags.text(f"{whose}user"), caller.flags.text(f"{whose}password")
     if not user:
         return None
     name, known = split_user(user, password)
     prompt = "Destination Password: " if whose else "Password: "
-    return Credentials(name, asker.ask_password(prompt) if known is None else known)
+    return Credentials(name, caller.ask_password(prompt) if known is None else known)

@@ -53,7 +53,7 @@ REQUEST_BYTES_MAX = 2 << 20
 RETRY_SECONDS = 0.1
 """Backoff after all endpoints have failed. Constant, because commands are short-lived."""
 
-REFUSALS_MAX = 25
+ATTEMPTS_MAX = 25
 """Give up after this many "unavailable" errors, roughly when etcdctl does."""
 
 DEADLINE_TEXT = "context deadline exceeded"
@@ -61,7 +61,7 @@ CANCELLED_TEXT = "context canceled"
 
 _AUTHENTICATE = "Auth/Authenticate"
 
-_CUT = frozenset({Code.INTERNAL, Code.CANCELLED})
+_RESET_CODES = frozenset({Code.INTERNAL, Code.CANCELLED})
 """Status codes of a stream reset, which is how proxies close idle streams."""
 
 READ_ONLY = frozenset(
@@ -224,7 +224,7 @@ class Target:
 class Connection:
     """One connection: the protocol state machine and its socket."""
 
-    def __init__(self, target: Target, tls: ssl.SSLContext | None, timeout: float, answer_bytes_max: int) -> None:
+    def __init__(self, target: Target, tls: ssl.SSLContext | None, timeout: float, response_bytes_max: int) -> None:
         """Connect.
 
         Raises:
@@ -259,7 +259,7 @@ class Connection:
             target.authority,
             scheme="https" if target.secure else "http",
             user_agent=f"kvctl/{KVSERVER_VERSION}",
-            limits=WireLimits(message_bytes_max=answer_bytes_max),
+            limits=WireLimits(message_bytes_max=response_bytes_max),
             clock=time.monotonic,
             completion_type=_Unary,
         )
@@ -327,7 +327,7 @@ class Client:
         warn: Called with the reason when a server is unreachable.
         token: An auth token to send with every call, instead of authenticating with credentials.
         request_bytes_max: Larger requests are not sent.
-        answer_bytes_max: Larger responses are rejected.
+        response_bytes_max: Larger responses are rejected.
     """
 
     def __init__(
@@ -342,11 +342,11 @@ class Client:
         warn: Callable[[str], None],
         token: str = "",
         request_bytes_max: int = REQUEST_BYTES_MAX,
-        answer_bytes_max: int = MESSAGE_BYTES_MAX,
+        response_bytes_max: int = MESSAGE_BYTES_MAX,
     ) -> None:
         self.endpoints = endpoints
         self._request_bytes_max = request_bytes_max
-        self._answer_bytes_max = answer_bytes_max
+        self._response_bytes_max = response_bytes_max
         self.interrupted = False
         self.tls = tls
         self.targets = [Target(endpoint, tls is not None) for endpoint in endpoints]
@@ -375,7 +375,7 @@ class Client:
             keepalive_timeout_seconds=self.keepalive[1],
             warn=self._warn,
             request_bytes_max=self._request_bytes_max,
-            answer_bytes_max=self._answer_bytes_max,
+            response_bytes_max=self._response_bytes_max,
         )
         client.token = self.token
         return client
@@ -404,7 +404,7 @@ class Client:
             text = f"trying to send message larger than max ({len(payload)} vs. {self._request_bytes_max})"
             raise CallError(Code.RESOURCE_EXHAUSTED, text)
         deadline = None if timeout is None else time.monotonic() + timeout
-        refusals = 0
+        attempts = 0
         while True:
             connection = self._connect(deadline)
             unary = _Unary()
@@ -419,10 +419,10 @@ class Client:
             assert error is not None
             unavailable = error.code == Code.UNAVAILABLE and method in READ_ONLY
             unavailable |= self._has_other_member_for(error.message)
-            refusals += error.sent
-            if refusals < REFUSALS_MAX and method != _AUTHENTICATE and self.log_in_again(error.message, remaining):
+            attempts += error.sent
+            if attempts < ATTEMPTS_MAX and method != _AUTHENTICATE and self.log_in_again(error.message, remaining):
                 continue
-            if error.sent and (not unavailable or refusals == REFUSALS_MAX):
+            if error.sent and (not unavailable or attempts == ATTEMPTS_MAX):
                 if error.code == Code.PERMISSION_DENIED:
                     from recipes.client.permission_errors import missing_right
 
@@ -430,9 +430,9 @@ class Client:
                     self.missing_right = missing_right(path, payload, user)
                 raise CallError(error.code, error.message)
             if not error.sent or not connection.usable or len(self.targets) > 1:
-                self._leave(connection)  # the next server may succeed, for example if this is a learner
-            if error.sent and refusals % len(self.targets) == 0:
-                self.pause(deadline)
+                self._disconnect(connection)  # the next server may succeed, for example if this is a learner
+            if error.sent and attempts % len(self.targets) == 0:
+                self.backoff(deadline)
 
     def stream(self, method: str, deadline: float | None = None, *, needs_leader: bool = True) -> Stream:
         """Open a stream. It is bound to one connection and ends with it.
@@ -490,14 +490,14 @@ class Client:
 
     # failures
 
-    def log_in_again(self, refusal: str, timeout: float | None = None) -> bool:
+    def log_in_again(self, message: str, timeout: float | None = None) -> bool:
         """Get a fresh token if the error calls for one. Return whether to retry the call.
 
         Raises:
             CallError: The credentials were rejected.
         """
         had_token = bool(self.token)
-        if self.credentials is None or not wants_login(refusal, had_token=had_token):
+        if self.credentials is None or not wants_login(message, had_token=had_token):
             return False
         try:
             self._log_in(self.credentials, timeout)
@@ -515,13 +515,13 @@ class Client:
         """
         if self._has_other_member_for(message):
             if self._connection is not None:
-                self._leave(self._connection)
+                self._disconnect(self._connection)
             return True
         passes = code == Code.UNAVAILABLE or (wants_other_member(message) and message != LEARNER_TEXT)
-        return passes or code in _CUT or self.log_in_again(message)
+        return passes or code in _RESET_CODES or self.log_in_again(message)
 
-    def _has_other_member_for(self, refusal: str) -> bool:
-        return len(self.targets) > 1 and wants_other_member(refusal)
+    def _has_other_member_for(self, message: str) -> bool:
+        return len(self.targets) > 1 and wants_other_member(message)
 
     # waiting
 
@@ -599,7 +599,7 @@ class Client:
         Raises:
             CallError: No server is reachable. The reason has been passed to ``warn``.
         """
-        self._leave(self._connect(time.monotonic() + timeout))
+        self._disconnect(self._connect(time.monotonic() + timeout))
 
     def _connect(self, deadline: float | None) -> Connection:
         while True:
@@ -607,21 +607,21 @@ class Client:
             if connection is not None:
                 if connection.usable:
                     return connection
-                self._leave(connection)
+                self._disconnect(connection)
             for _ in self.targets:
                 target = self.targets[self._next % len(self.targets)]
                 limit = self._dial_timeout
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
                 try:
-                    self._connection = Connection(target, self.tls, limit, self._answer_bytes_max)
+                    self._connection = Connection(target, self.tls, limit, self._response_bytes_max)
                     return self._connection
                 except OSError as error:
                     self._next += 1
                     self._warn_once(f"cannot reach {target.text}: {_reason(error, target)}")
-            self.pause(deadline)
+            self.backoff(deadline)
 
-    def pause(self, deadline: float | None = None) -> None:
+    def backoff(self, deadline: float | None = None) -> None:
         """Back off before a retry.
 
         Raises:
@@ -635,7 +635,7 @@ class Client:
         if self.interrupted:
             raise CallError(Code.CANCELLED, CANCELLED_TEXT)
 
-    def _leave(self, connection: Connection) -> None:
+    def _disconnect(self, connection: Connection) -> None:
         if self._connection is connection:
             self._connection = None
             self._next += 1
@@ -655,7 +655,7 @@ class Client:
         """Close the connection."""
         if self._connection is not None:
             self._connection.flush()
-            self._leave(self._connection)
+            self._disconnect(self._connection)
         self._selector.close()
         ends, self._wake_pair = self._wake_pair, ()
         for end in ends:

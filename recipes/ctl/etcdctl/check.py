@@ -110,7 +110,7 @@ async def put_all(
             else:
                 report.latencies.append(time.perf_counter() - began)
             if progress is not None and progress.is_due():
-                progress.tell(f"{len(report.latencies)} keys in {time.perf_counter() - started:.0f} s")
+                progress.report(f"{len(report.latencies)} keys in {time.perf_counter() - started:.0f} s")
 
     await asyncio.gather(*(call() for _ in range(callers)))
     report.seconds = time.perf_counter() - started
@@ -159,13 +159,13 @@ def judge(report: Report, rate: int, say: Callable[[str], None]) -> bool:
         ),
         (deviation <= DEVIATION_SECONDS_MAX, f"PASS: Stddev is {deviation:f}s", f"Stddev too high: {deviation:f}s"),
     )
-    _say_errors(report, say)
+    _print_errors(report, say)
     for is_good, good, bad in checks:
         say(good if is_good else bad)
     return not report.errors and all(is_good for is_good, _, _ in checks)
 
 
-def _say_errors(report: Report, say: Callable[[str], None]) -> None:
+def _print_errors(report: Report, say: Callable[[str], None]) -> None:
     if report.errors:
         say("FAIL: too many errors")
         for error, count in report.errors.items():
@@ -198,7 +198,7 @@ async def _datascale(invocation: Invocation, load: Load, client: Client) -> None
 
     report = await _measured(invocation, client, fill)
     if report.errors:
-        _say_errors(report, invocation.line)
+        _print_errors(report, invocation.line)
         raise CommandError(EXIT_ERROR, None)
     invocation.line(f"PASS: Approximate system memory used : {used / (1 << 20):.2f} MB.")
 

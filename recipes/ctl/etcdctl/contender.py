@@ -39,7 +39,7 @@ EXIT_PROGRAM_SIGNALLED = 255
 """Matches etcdctl."""
 
 
-class Turn:
+class Acquisition:
     """Acquires the lock or election named by the first argument, then holds it or runs a program.
 
     Args:
@@ -87,12 +87,12 @@ class Turn:
         ):
             session = Session(client, ttl=max(self._invocation.flags.number("ttl"), TTL_SECONDS_MIN), tied_to_loop=True)
             try:
-                held, answer, revision = await programs.unless_stopped(self._acquire(session))
+                held, response, revision = await programs.unless_stopped(self._acquire(session))
                 if self._program:
-                    environ = {"ETCD_LOCK_KEY": os.fsdecode(answer.kvs[0].key), "ETCD_LOCK_REV": str(revision)}
+                    environ = {"ETCD_LOCK_KEY": os.fsdecode(response.kvs[0].key), "ETCD_LOCK_REV": str(revision)}
                     await self._run(programs, held, environ)
                 else:
-                    await self._hold(programs, held, answer)
+                    await self._hold(programs, held, response)
             finally:
                 await session.close()
 
@@ -106,20 +106,24 @@ class Turn:
         contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
         contender.key = b"%b/%x" % (name, session.lease_id)  # scripts parse the lease ID from the key
         if flags.on("try"):
-            if not (at_once := await contender.enter_if_free()):
+            if not (immediate := await contender.enter_if_free()):
                 raise await self._not_free(session.client, name)
-        elif not (at_once := await contender.enter()):
+        elif not (immediate := await contender.enter()):
             try:
                 async with asyncio.timeout_at(deadline):
                     await contender.wait_until_first()
             except TimeoutError:
                 await session.close()
                 raise await self._not_free(session.client, name) from None
-        answer = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
+        response = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
         session.check()
-        if not answer.kvs:
+        if not response.kvs:
             raise CommandError(EXIT_ERROR, "lock lost on init")
-        return Held(contender, session, what=self._what), answer, contender.token if at_once else answer.header.revision
+        return (
+            Held(contender, session, what=self._what),
+            response,
+            contender.token if immediate else response.header.revision,
+        )
 
     async def _not_free(self, client: Client, name: bytes) -> CommandError:
         """Return the error that names the holder."""
@@ -127,11 +131,11 @@ class Turn:
         holder = "another client" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
-    async def _hold(self, programs: Supervisor, held: Held, answer: rpc_pb2.RangeResponse) -> None:
+    async def _hold(self, programs: Supervisor, held: Held, response: rpc_pb2.RangeResponse) -> None:
         invocation, session = self._invocation, held.session
         if self._value is None:
-            answer.kvs[0].value = b""
-        invocation.printer().get(answer)
+            response.kvs[0].value = b""
+        invocation.printer().get(response)
         invocation.stdout.flush()
         lost = session.lost if invocation.flags.on("keep-running") else held.lost
         await first_of(programs.stopping.wait(), lost.wait())
@@ -176,7 +180,7 @@ class Turn:
         async def follow() -> None:
             await held.lost.wait()
             if invocation.flags.on("keep-running"):
-                invocation.complain(f"the {self._what} was lost; {name} keeps running without it")
+                invocation.eprint(f"the {self._what} was lost; {name} keeps running without it")
             else:
                 running.terminate()
 

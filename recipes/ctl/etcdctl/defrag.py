@@ -17,7 +17,7 @@ def run(invocation: Invocation) -> None:
     directory = invocation.flags.text("data-dir")
     if directory:
         reason = "only running members can be defragmented: omit --data-dir"
-        invocation.complain(f"Failed to defragment etcd data[{directory}] ({reason})")
+        invocation.eprint(f"Failed to defragment etcd data[{directory}] ({reason})")
         raise CommandError(EXIT_ERROR, None)
     client = invocation.client()
     failed = False
@@ -36,7 +36,7 @@ def run(invocation: Invocation) -> None:
         except CallError as error:
             failed = True
             took = format_duration(time.perf_counter_ns() - started)
-            invocation.complain(f"Failed to defragment etcd member[{endpoint}]. took {took}. ({error})")
+            invocation.eprint(f"Failed to defragment etcd member[{endpoint}]. took {took}. ({error})")
         finally:
             one.close()
     if failed:

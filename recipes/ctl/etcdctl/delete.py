@@ -19,7 +19,7 @@ GRACE_SECONDS = 2.0
 def run(invocation: Invocation) -> None:
     """Delete a key or a range."""
     request = delete_request(invocation.args, invocation.flags)
-    leave_time_to_interrupt(request, invocation.flags, invocation.complain)
+    warn_and_delay(request, invocation.flags, invocation.eprint)
     client = invocation.client()
     try:
         response = client.call("KV/DeleteRange", request, rpc_pb2.DeleteRangeResponse, invocation.timeout)
@@ -28,7 +28,7 @@ def run(invocation: Invocation) -> None:
     invocation.printer().delete(response)
 
 
-def leave_time_to_interrupt(request: rpc_pb2.DeleteRangeRequest, flags: FlagSet, warn: Callable[[str], None]) -> None:
+def warn_and_delay(request: rpc_pb2.DeleteRangeRequest, flags: FlagSet, warn: Callable[[str], None]) -> None:
     """Warn and wait if a range is given as two keys without ``--range``, which is often a mistake."""
     if not request.range_end or flags.on("range") or flags.on("prefix") or flags.on("from-key"):
         return

@@ -13,7 +13,7 @@ from recipes.ctl.core.interrupts import Interrupts
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.resuming_watches import next_events
 from recipes.ctl.core.transport import CallError, Client
-from recipes.ctl.etcdctl.lock import owner_of, take_turn
+from recipes.ctl.etcdctl.lock import acquire, owner_of
 from recipes.locks.leased_range import LeaseSearch
 
 
@@ -23,7 +23,7 @@ def run(invocation: Invocation) -> None:
     names, program = split_program(invocation)
     if not names or (len(names) == len(program) == 1 and owner is None):  # as etcdctl parses it
         if names:
-            invocation.complain(f"{program[0]!r} is treated as the proposal; to run it, put a proposal before --")
+            invocation.eprint(f"{program[0]!r} is treated as the proposal; to run it, put a proposal before --")
         names, program = invocation.words, []
     if len(names) not in (1, 2):
         raise bad_args("elect takes one election name argument and an optional proposal argument")
@@ -36,7 +36,7 @@ def run(invocation: Invocation) -> None:
     if len(names) == 2 and owner is not None:
         raise bad_args("--owner replaces the proposal: specify only one of them")
     if campaigns:
-        take_turn(invocation, invocation.args[1] if len(names) == 2 else owner, program)
+        acquire(invocation, invocation.args[1] if len(names) == 2 else owner, program)
         return
     with Interrupts(client) as interrupts:
         try:
@@ -71,8 +71,8 @@ def _proclamations(
         sort_order=rpc_pb2.RangeRequest.ASCEND,
         limit=1,
     )
-    answer = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
-    header, candidates = answer.header, list(answer.kvs)
+    response = client.call("KV/Range", oldest, rpc_pb2.RangeResponse, timeout)
+    header, candidates = response.header, list(response.kvs)
     if candidates and not candidates[0].lease:  # ordinary data stored under the election's prefix
         search = LeaseSearch(prefix)
         while search.pending:

@@ -49,7 +49,7 @@ def health(invocation: Invocation) -> None:
     if printer.name == "simple":
         for one in sick:
             reason = one.error if one.error == NO_VOTE_YET else f"failed to commit proposal: {one.error}"
-            invocation.complain(f"{one.endpoint} is unhealthy: {reason}")
+            invocation.eprint(f"{one.endpoint} is unhealthy: {reason}")
     if sick:
         raise CommandError(EXIT_ERROR, "unhealthy cluster")
 
@@ -62,7 +62,7 @@ def _health(invocation: Invocation, client: Client) -> Health:
         with _unless_denied():  # a denied read also went through consensus
             client.call("KV/Range", rpc_pb2.RangeRequest(key=b"health"), rpc_pb2.RangeResponse, invocation.timeout)
         took = time.perf_counter_ns() - started
-        error_text = _trouble(client, invocation.timeout)
+        error_text = _unhealthy_reason(client, invocation.timeout)
     except CallError as error:
         took, error_text = time.perf_counter_ns() - started, str(error)
     except CommandError as error:
@@ -72,7 +72,7 @@ def _health(invocation: Invocation, client: Client) -> Health:
     return Health(client.endpoints[0], took, error_text)
 
 
-def _trouble(client: Client, seconds: float) -> str:
+def _unhealthy_reason(client: Client, seconds: float) -> str:
     """Return why a responsive member is unhealthy. Empty if no problem is visible to this user."""
     with _unless_denied():
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
@@ -110,7 +110,7 @@ def status(invocation: Invocation) -> None:
             answers.append((endpoint, response))
         except CallError as error:
             failed = True
-            invocation.complain(f"Failed to get the status of endpoint {endpoint} ({error})")
+            invocation.eprint(f"Failed to get the status of endpoint {endpoint} ({error})")
         finally:
             one.close()
     invocation.printer().endpoint_status(answers)
@@ -151,7 +151,7 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
             invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)
         except CallError:  # compacted; or this user cannot check, which must not fail the command
             return
-        invocation.complain(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
+        invocation.eprint(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
 
 
 def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
@@ -162,11 +162,11 @@ def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[byte
     flags = invocation.flags
     for endpoint, page in pages.items():
         for flag, days in days_left(*page).items():
-            invocation.complain(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
+            invocation.eprint(f"Warning: a certificate in --{flag} of {endpoint} {in_words(days)}")
     if os.path.isfile(path := flags.text("cert")):
         expiry = first_expiry(read_file(path))
         if expiry is not None and (days := expiry.days_left(time.time())) < WARNING_DAYS:
-            invocation.complain(f"Warning: a certificate in --cert={path} {in_words(days)}")
+            invocation.eprint(f"Warning: a certificate in --cert={path} {in_words(days)}")
 
 
 def hash_kv(invocation: Invocation) -> None:
@@ -182,16 +182,16 @@ def hash_kv(invocation: Invocation) -> None:
             answers.append((endpoint, response))
         except CallError as error:
             failure = error
-            invocation.complain(f"Failed to get the hash of endpoint {endpoint} ({error})")
+            invocation.eprint(f"Failed to get the hash of endpoint {endpoint} ({error})")
         finally:
             one.close()
     invocation.printer().endpoint_hash_kv(answers)
-    _complain_of_differences(invocation, answers)
+    _warn_of_hash_mismatch(invocation, answers)
     if failure is not None:
         raise CommandError(EXIT_ERROR, str(failure))
 
 
-def _complain_of_differences(invocation: Invocation, answers: Sequence[tuple[str, rpc_pb2.HashKVResponse]]) -> None:
+def _warn_of_hash_mismatch(invocation: Invocation, answers: Sequence[tuple[str, rpc_pb2.HashKVResponse]]) -> None:
     """Report endpoints whose hash differs from the first hash of the same revision range."""
     first: dict[tuple[int, int], tuple[str, int]] = {}
     for endpoint, answer in answers:
@@ -199,6 +199,6 @@ def _complain_of_differences(invocation: Invocation, answers: Sequence[tuple[str
             continue  # etcd 3.5 does not report it
         known, value = first.setdefault((answer.compact_revision, answer.hash_revision), (endpoint, answer.hash))
         if value != answer.hash:
-            invocation.complain(
+            invocation.eprint(
                 f"{endpoint} and {known} differ at revision {answer.hash_revision}: one of them has damaged data"
             )

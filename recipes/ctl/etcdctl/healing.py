@@ -12,7 +12,7 @@ from recipes.ctl.core.printers.rows import MEMBER_HEADER, member_rows
 from recipes.ctl.core.printers.table import TablePrinter
 from recipes.ctl.core.transport import CallError
 
-AFTERWORD_SECONDS = 0.5
+REPORT_TIMEOUT_SECONDS = 0.5
 """Timeout for fetching the cluster's report after a failed call."""
 
 
@@ -61,7 +61,7 @@ def print_members(invocation: Invocation, response: rpc_pb2.MemberListResponse) 
 def print_waiting(invocation: Invocation, report: ReportResponse) -> None:
     """Print what the cluster is waiting for. Uses standard error, because scripts expect one line per member."""
     for reason in report.waiting:
-        invocation.complain(f"Waiting: {readable(reason)}")
+        invocation.eprint(f"Waiting: {readable(reason)}")
 
 
 def _role(member: rpc_pb2.Member, report: ReportResponse) -> str:

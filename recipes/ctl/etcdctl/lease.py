@@ -118,7 +118,7 @@ def renew(client: Client, lease_id: int, deadline: float | None) -> rpc_pb2.Leas
     """
     try:
         while (message := _try_renewal(client, lease_id, deadline)) is None:
-            client.pause(deadline)
+            client.backoff(deadline)
     except CallError as error:
         raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
     return rpc_pb2.LeaseKeepAliveResponse.FromString(message)

@@ -20,7 +20,7 @@ def run(invocation: Invocation) -> None:
         flags.set("keep-running", "true")
     if flags.on("stop-on-loss") and flags.on("keep-running"):
         raise bad_args("--stop-on-loss and --keep-running are mutually exclusive")
-    take_turn(invocation, owner_of(invocation), program, watched=not flags.on("stop-on-loss"))
+    acquire(invocation, owner_of(invocation), program, watched=not flags.on("stop-on-loss"))
 
 
 def owner_of(invocation: Invocation) -> bytes | None:
@@ -28,7 +28,7 @@ def owner_of(invocation: Invocation) -> bytes | None:
     return raw(invocation.flags.text("owner")) if "owner" in invocation.flags.given else None
 
 
-def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *, watched: bool = True) -> None:
+def acquire(invocation: Invocation, value: bytes | None, program: list[str], *, watched: bool = True) -> None:
     """Acquire the name in the first argument, then hold it or run the program."""
     flags = invocation.flags
     if flags.on("try") and "timeout" in flags.given:
@@ -38,6 +38,6 @@ def take_turn(invocation: Invocation, value: bytes | None, program: list[str], *
     if stop_signal_of(invocation) and (not watched or flags.on("keep-running")):
         raise bad_args("--stop-signal has no effect with --keep-running or --stop-on-loss: use only one of them")
     with closing(WatchdogLink()) if program and watched and not flags.on("keep-running") else nullcontext() as link:
-        from recipes.ctl.etcdctl.contender import Turn  # loads while the watchdog starts
+        from recipes.ctl.etcdctl.contender import Acquisition  # loads while the watchdog starts
 
-        Turn(invocation, value, program, link).take()
+        Acquisition(invocation, value, program, link).take()

@@ -41,7 +41,7 @@ from recipes.errors import (
 TOTAL_SECONDS = 30.0
 """Interval for printing the total number of writes, as in etcdctl."""
 
-GATHER_SECONDS = 0.002
+BATCH_SECONDS = 0.002
 """How long to wait for more changes to batch."""
 
 TXN_BYTES_MAX = 1 << 20
@@ -94,7 +94,7 @@ async def _mirror(invocation: Invocation, source: Client) -> None:
             raise CommandError(EXIT_ERROR, f"{error}; restart without --rev") from None
         finally:
             printing.cancel()
-            mirror.say_where()
+            mirror.print_resume_hint()
 
 
 class Mirror:
@@ -147,7 +147,7 @@ class Mirror:
         )
         operations: list[Operation] = []
         while True:
-            page = await self._patiently(lambda: self._source.rpc.kv.range(request))
+            page = await self._with_retries(lambda: self._source.rpc.kv.range(request))
             request.revision = request.revision or page.header.revision
             operations += [Put(self._renamed(item.key), item.value) for item in page.kvs]
             if not page.more:
@@ -173,7 +173,7 @@ class Mirror:
                 operations = {}
             operations.update(changes)
             try:
-                event = await events.next(GATHER_SECONDS)
+                event = await events.next(BATCH_SECONDS)
             except TimeoutError:
                 event = None
         await self._write(list(operations.values()))
@@ -205,28 +205,28 @@ class Mirror:
             await self._write_once(part)
 
     async def _write_once(self, operations: list[Operation]) -> None:
-        await self._patiently(lambda: self._destination.txn(then=operations))
+        await self._with_retries(lambda: self._destination.txn(then=operations))
         self.total += len(operations)
         if self._progress.is_due():
             rate = self.total / (time.monotonic() - self._started)
-            self._progress.tell(f"{self.total} writes, {rate:.0f} per second")
+            self._progress.report(f"{self.total} writes, {rate:.0f} per second")
 
-    async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries(self, call: Callable[[], Awaitable[T]]) -> T:
         """Retry a call on transient errors, printing one warning per outage."""
         retry = Retry(logger, "make-mirror")
         while True:
             try:
-                answer = await call()
+                response = await call()
             except ClientError as error:
                 if not is_transient(error) or error.message == NoSpaceError.message:  # the destination is full
                     raise
                 if not self._is_waiting:
                     self._is_waiting = True
-                    self._invocation.complain(f"waiting for a server: {error}")
+                    self._invocation.eprint(f"waiting for a server: {error}")
                 await retry.backoff()
             else:
                 self._is_waiting = False
-                return answer
+                return response
 
     async def print_totals(self) -> None:
         """Periodically print the total number of writes, as etcdctl does."""
@@ -235,10 +235,10 @@ class Mirror:
             self._invocation.line(str(self.total))
             self._invocation.stdout.flush()
 
-    def say_where(self) -> None:
+    def print_resume_hint(self) -> None:
         """Print how to resume after an interruption."""
         self._progress.end()
         if self.revision:
-            self._invocation.complain(
+            self._invocation.eprint(
                 f"mirrored {self.total} writes, up to revision {self.revision}; resume with --rev={self.revision + 1}"
             )

@@ -12,7 +12,7 @@ from recipes.ctl.core.flags import linearizable
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError
-from recipes.ctl.etcdctl.healing import AFTERWORD_SECONDS, fetch_report, print_members, print_waiting
+from recipes.ctl.etcdctl.healing import REPORT_TIMEOUT_SECONDS, fetch_report, print_members, print_waiting
 
 Response = TypeVar("Response", bound=Message)
 
@@ -32,7 +32,7 @@ def list_members(invocation: Invocation) -> None:
             "Cluster/MemberList", request, rpc_pb2.MemberListResponse, invocation.timeout
         )
     except CallError as error:
-        print_waiting(invocation, fetch_report(invocation, AFTERWORD_SECONDS))
+        print_waiting(invocation, fetch_report(invocation, REPORT_TIMEOUT_SECONDS))
         raise CommandError(EXIT_ERROR, str(error)) from None
     print_members(invocation, response)
 

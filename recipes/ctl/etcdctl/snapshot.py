@@ -55,10 +55,10 @@ def _choose(invocation: Invocation, client: Client) -> str:
             except CallError as error:
                 if error.code == Code.PERMISSION_DENIED:  # every member would deny it
                     raise CommandError(EXIT_INTERRUPTED, str(error)) from None
-                invocation.complain(f"{endpoint} is unhealthy: {error.message}")
+                invocation.eprint(f"{endpoint} is unhealthy: {error.message}")
     if not revisions:
         raise CommandError(EXIT_INTERRUPTED, "no endpoint can provide a snapshot")
-    invocation.complain("no endpoint is healthy: the snapshot may be missing the latest writes")
+    invocation.eprint("no endpoint is healthy: the snapshot may be missing the latest writes")
     return max(revisions, key=revisions.__getitem__)
 
 

@@ -79,7 +79,7 @@ def _range(invocation: Invocation, path: str, request: RangeRequest) -> RangeRes
             raise CommandError(EXIT_ERROR, f"{path} has the revisions {first} to {last}, not {request.revision}")
         store = _store_of(invocation, contents, thorough=not contents.database.has_digest)
         if not contents.database.has_digest:
-            invocation.complain(f"{path} has no checksum: corruption inside a value cannot be detected")
+            invocation.eprint(f"{path} has no checksum: corruption inside a value cannot be detected")
         return RangeResponse.FromString(whole(apply_range(store, request, header)))
 
     return _read(invocation, path, read)
@@ -145,7 +145,7 @@ def restore(invocation: Invocation) -> None:
         raise CommandError(EXIT_ERROR, str(error)) from None
     finally:
         progress.end()
-    invocation.complain(
+    invocation.eprint(
         f"restored {path} to {config.data_path}, for member {identity.member_id:x} of the new cluster "
         f"{identity.cluster_id:x}"
     )

@@ -15,7 +15,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import request_bytes_max
 from recipes.ctl.core.tokenizer import scan_comparison, split_words
 from recipes.ctl.core.transport import CallError
-from recipes.ctl.etcdctl.delete import delete_request, leave_time_to_interrupt
+from recipes.ctl.etcdctl.delete import delete_request, warn_and_delay
 from recipes.ctl.etcdctl.get import range_request
 from recipes.ctl.etcdctl.put import put_request
 from recipes.ctl.tree import del_command, get_command, put_command
@@ -55,7 +55,7 @@ def run(invocation: Invocation) -> None:
     ):
         _prompt(invocation, title)
         for line in script.section():
-            operations.append(parse_operation(line, invocation.complain))
+            operations.append(parse_operation(line, invocation.eprint))
     try:
         response = client.call("KV/Txn", request, rpc_pb2.TxnResponse, invocation.timeout)
     except CallError as error:
@@ -163,6 +163,6 @@ def parse_operation(line: bytes, warn: Callable[[str], None]) -> rpc_pb2.Request
         return rpc_pb2.RequestOp(request_range=range_request(args, flags))
     if command.name == "del":
         request = delete_request(args, flags)
-        leave_time_to_interrupt(request, flags, warn)
+        warn_and_delay(request, flags, warn)
         return rpc_pb2.RequestOp(request_delete_range=request)
     raise CommandError(EXIT_INVALID_INPUT, f"invalid txn request: {text}")

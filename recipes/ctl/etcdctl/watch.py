@@ -31,7 +31,7 @@ from recipes.ctl.tree import watch_command
 _BAD_NUMBER = "bad number of arguments"
 
 
-class Order(NamedTuple):
+class WatchCommand(NamedTuple):
     """A watch request, and the program to run for each event."""
 
     request: rpc_pb2.WatchCreateRequest
@@ -50,22 +50,22 @@ def run(invocation: Invocation) -> None:
     words, program = split_program(_after_name(invocation.arguments), invocation.words, environment, interactive=False)
     client = invocation.client()
     try:
-        order = Order(watch_request(words, invocation.flags), program)
+        order = WatchCommand(watch_request(words, invocation.flags), program)
     except ValueError as error:
         raise bad_args(str(error)) from None
     watcher = ResumingWatches(client)
     watch = watcher.add(order.request)
 
-    def told() -> bool:
+    def has_responses() -> bool:
         watcher.pump()
         return bool(watch.responses)
 
     try:
         while not (watch.cancelled and not watch.responses):
-            client.wait(told)
+            client.wait(has_responses)
             _print(invocation, watch, order.program)
     except CallError as error:
-        invocation.complain(f"watch was canceled ({error})")
+        invocation.eprint(f"watch was canceled ({error})")
     raise CommandError(EXIT_INTERRUPTED, "watch is canceled by the server")
 
 
@@ -137,7 +137,7 @@ def _print(invocation: Invocation, watch: Watch, program: list[str]) -> None:
     while watch.responses:
         response = watch.responses.popleft()
         if response.canceled:
-            invocation.complain(f"watch was canceled ({cancel_text(response)})")
+            invocation.eprint(f"watch was canceled ({cancel_text(response)})")
         elif not response.events:
             invocation.line(f"progress notify: {response.header.revision}")
         invocation.printer().watch(response)
@@ -160,7 +160,7 @@ def _run_program(invocation: Invocation, program: list[str], revision: int, even
         status, reason = 1, f'exec: "{program[0]}": {os.strerror(error.errno or 0).lower()}'
     if status:
         shown = " ".join(quote(word) for word in program)
-        invocation.complain(f"command [{shown}] error ({reason})")
+        invocation.eprint(f"command [{shown}] error ({reason})")
         raise CommandError(EXIT_ERROR, None)
 
 
@@ -221,12 +221,14 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
                 raise line
             if not line.endswith(b"\n"):
                 raise CommandError(EXIT_INVALID_INPUT, "error reading watch request line: EOF")
-            order = _read_order(invocation, watcher, line[:-1], environment)
+            order = _read_command(invocation, watcher, line[:-1], environment)
             if order is not None:
                 watches.append((watcher.add(order.request), order.program))
 
 
-def _read_order(invocation: Invocation, watcher: ResumingWatches, line: bytes, environment: list[str]) -> Order | None:
+def _read_command(
+    invocation: Invocation, watcher: ResumingWatches, line: bytes, environment: list[str]
+) -> WatchCommand | None:
     """Parse an interactive command. Return the watch to create, or execute any other command.
 
     Raises:
@@ -235,16 +237,16 @@ def _read_order(invocation: Invocation, watcher: ResumingWatches, line: bytes, e
     text = line.decode("utf-8", "surrogateescape")
     words = [word.decode("utf-8", "surrogateescape") for word in split_words(line)]
     if not words:
-        invocation.complain(f"Invalid command: {text} (watch and progress supported)")
+        invocation.eprint(f"Invalid command: {text} (watch and progress supported)")
     elif words[0] == "progress":
         try:
             watcher.request_progress()
         except CallError as error:
             raise CommandError(EXIT_ERROR, str(error)) from None
     elif words[0] != "watch":
-        invocation.complain(f"Invalid command {text} (only support watch)")
+        invocation.eprint(f"Invalid command {text} (only support watch)")
     elif len(words) < 2 and not environment:
-        invocation.complain(f"Invalid command {text} (command type or key is not provided)")
+        invocation.eprint(f"Invalid command {text} (command type or key is not provided)")
     else:
         flags = watch_command().flag_set()
         try:
@@ -253,7 +255,7 @@ def _read_order(invocation: Invocation, watcher: ResumingWatches, line: bytes, e
             raise bad_args(str(error)) from None
         own, program = split_program(words[1:], rest, environment, interactive=True)
         try:
-            return Order(watch_request(own, flags), program)
+            return WatchCommand(watch_request(own, flags), program)
         except ValueError as error:
-            invocation.complain(f"Invalid command {text} ({error})")
+            invocation.eprint(f"Invalid command {text} ({error})")
     return None

@@ -27,7 +27,7 @@ EXIT_BY_SIGNAL = 128
 EXTENSIONS_PER_TTL = 20
 """How many times per TTL the lease deadline is sent to the watchdog."""
 
-DOUBT_POLL_SECONDS = 0.1
+RENEWAL_POLL_SECONDS = 0.1
 """Poll interval while a program's start waits for a lease renewal."""
 
 
@@ -69,7 +69,7 @@ class ProgramExit(NamedTuple):
         """The exit code that a shell would report."""
         return self.status if self.status >= 0 else EXIT_BY_SIGNAL - self.status
 
-    def pass_on(self) -> None:
+    def propagate(self) -> None:
         """Propagate the program's exit status to the command. Returns only on success."""
         if self.status == -signal.SIGINT:
             raise KeyboardInterrupt  # kvctl re-raises the signal, so that a calling script stops too
@@ -86,7 +86,7 @@ class Child:
         stop_signal: If nonzero, overrides the stop signal that it was started with.
         quiet: Whether it is a helper process, to which signals are not forwarded.
         interactive: Whether its input and output are a terminal.
-        begun: Set once it has started or failed to start.
+        started: Set once it has started or failed to start.
         gone: Set once all its processes have exited.
     """
 
@@ -96,7 +96,7 @@ class Child:
         self.name = name
         self.pid = self.stop_signal = 0
         self.stopped = self.quiet = self.interactive = False
-        self.begun = asyncio.Event()
+        self.started = asyncio.Event()
         self.gone = asyncio.Event()
         self._number = number
         self._send = send
@@ -150,13 +150,13 @@ class Child:
         now = shared_time()  # read first, so that a stall in between makes the deadline earlier
         return now + (0.0 if self._held.lost.is_set() else self._held.session.remaining), float(self._held.session.ttl)
 
-    async def wait_out_doubt(self, stopping: asyncio.Event) -> None:
+    async def wait_for_renewal(self, stopping: asyncio.Event) -> None:
         """Wait until the lease is fresh enough to start the program or is lost, or kvctl is shutting down."""
         held = self._held
         while held is not None and not held.lost.is_set() and not stopping.is_set():
             if held.session.remaining > held.session.ttl * TERM_SHARE:
                 return
-            await asyncio.sleep(DOUBT_POLL_SECONDS)
+            await asyncio.sleep(RENEWAL_POLL_SECONDS)
 
     def follow_lease(self) -> None:
         """Start sending the lease deadline to the watchdog."""
@@ -184,5 +184,5 @@ class Child:
             self._timer.cancel()
         if self._held is not None:  # a shard's claim outlives any number of programs
             self._held.lost.remove_callback(self._lose)
-        self.begun.set()
+        self.started.set()
         self.gone.set()

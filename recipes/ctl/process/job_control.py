@@ -25,46 +25,46 @@ class JobControl:
     """Handles kvctl's signals until closed. Installs no handlers outside the main thread.
 
     Args:
-        pass_on: Forwards a signal to the programs, or to their process groups. Returns whether there are any.
+        forward: Forwards a signal to the programs, or to their process groups. Returns whether there are any.
         on_stop: Called with a signal that requests shutdown.
         stop_signals: The signals that request shutdown, in addition to SIGINT and SIGTERM.
     """
 
     def __init__(
-        self, pass_on: Callable[[int, bool], bool], on_stop: Callable[[int], None], stop_signals: Container[int]
+        self, forward: Callable[[int, bool], bool], on_stop: Callable[[int], None], stop_signals: Container[int]
     ) -> None:
-        self._pass_on = pass_on
+        self._forward = forward
         self._on_stop = on_stop
         self._stop_signals = stop_signals
         self._loop = asyncio.get_running_loop()
-        self._taken: list[int] = []
+        self._handled: list[int] = []
         self._terminal: int | None = None
-        self._borrower = 0  # the foreground group whenever kvctl's job is in the foreground
-        self._give_back: Callable[[], None] | None = None
+        self._foreground_group = 0  # the foreground group whenever kvctl's job is in the foreground
+        self._restore_handlers: Callable[[], None] | None = None
         if threading.current_thread() is not threading.main_thread():
             return
-        self._give_back = on_stop_signals(on_stop)
+        self._restore_handlers = on_stop_signals(on_stop)
         if sys.platform == "win32":
             return
         others = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
-        self._taken = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
-        for number in self._taken:
+        self._handled = [number for number in others if signal.getsignal(number) is not signal.SIG_IGN]  # for nohup
+        for number in self._handled:
             self._loop.add_signal_handler(number, self._take, number)
         with suppress(OSError):  # no controlling terminal
             self._terminal = os.open("/dev/tty", os.O_RDWR)
 
     def close(self) -> None:
         """Restore the signal handlers."""
-        if self._give_back is not None:
-            self._give_back()
+        if self._restore_handlers is not None:
+            self._restore_handlers()
         self.stop_relaying()
         if self._terminal is not None:
             os.close(self._terminal)
 
     def stop_relaying(self) -> None:
         """Restore all signal handlers except those for SIGINT and SIGTERM."""
-        while self._taken:
-            self._loop.remove_signal_handler(self._taken.pop())
+        while self._handled:
+            self._loop.remove_signal_handler(self._handled.pop())
 
     def _take(self, number: int) -> None:
         if number == signal.SIGTSTP:
@@ -73,26 +73,26 @@ class JobControl:
             self._on_stop(number)
         else:
             # Terminal signals go to the group. The others mean "reload" to a server, and would kill its workers.
-            passed = self._pass_on(number, number in (signal.SIGQUIT, signal.SIGWINCH))
+            passed = self._forward(number, number in (signal.SIGQUIT, signal.SIGWINCH))
             if not passed and number in (signal.SIGHUP, signal.SIGQUIT):
                 self._on_stop(number)
 
     def started(self, pid: int, interactive: bool) -> None:
         """Move an interactive program to the foreground."""
         if interactive and self._terminal is not None:
-            self._lend(pid)
+            self._to_foreground(pid)
 
     def suspended(self, pid: int, number: int) -> None:
         """Handle a program's suspension by the given signal."""
         if self._terminal is None:
             return
         if number in (signal.SIGTTIN, signal.SIGTTOU):
-            if self._lend(pid):
-                self._pass_on(signal.SIGCONT, True)
+            if self._to_foreground(pid):
+                self._forward(signal.SIGCONT, True)
                 return
-            if self._foreground() != self._borrower:
+            if self._foreground() != self._foreground_group:
                 os.kill(0, number)  # the job is in the background; this returns after "fg"
-            self._loop.call_later(RETRY_SECONDS, self._pass_on, signal.SIGCONT, True)
+            self._loop.call_later(RETRY_SECONDS, self._forward, signal.SIGCONT, True)
         elif self._foreground() == pid and number == signal.SIGTSTP:
             self._suspend(0, number)
         else:
@@ -100,8 +100,8 @@ class JobControl:
 
     def ended(self, pid: int, status: int) -> None:
         """Reclaim the terminal, and forward a missed Ctrl-C to the rest of the job, such as a calling script."""
-        if pid and pid == self._borrower:
-            self._borrower = 0
+        if pid and pid == self._foreground_group:
+            self._foreground_group = 0
             if self._hand_over(pid, os.getpgrp()) and status == -signal.SIGINT:
                 handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
                 os.kill(0, signal.SIGINT)
@@ -110,20 +110,20 @@ class JobControl:
 
     def _suspend(self, target: int, number: int) -> None:
         """Suspend the programs and kvctl (its whole job if ``target`` is 0). Resume the programs when kvctl resumes."""
-        self._pass_on(number, True)
-        self._hand_over(self._borrower, os.getpgrp())
+        self._forward(number, True)
+        self._hand_over(self._foreground_group, os.getpgrp())
         handler = signal.signal(number, signal.SIG_DFL)
         os.kill(target, number)
         signal.signal(number, handler)
         if target == 0:  # otherwise the suspension report is still pending, and would look like another Ctrl-Z
-            self._lend(self._borrower)
-        self._pass_on(signal.SIGCONT, True)
+            self._to_foreground(self._foreground_group)
+        self._forward(signal.SIGCONT, True)
 
-    def _lend(self, pid: int) -> bool:
+    def _to_foreground(self, pid: int) -> bool:
         """Give the terminal to a program if kvctl has it; return whether the program has it now."""
         if self._foreground() != pid and not self._hand_over(os.getpgrp(), pid):
             return False
-        self._borrower = pid
+        self._foreground_group = pid
         return True
 
     def _foreground(self) -> int | None:

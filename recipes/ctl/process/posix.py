@@ -90,7 +90,7 @@ class WatchdogLink:
         self._received += data
         return take_messages(self._received) if data else None
 
-    def dismiss(self) -> None:
+    def kill(self) -> None:
         """Kill the watchdog, which must have no programs left. Idempotent."""
         pid, self._pid = self._pid, 0
         if pid:
@@ -102,7 +102,7 @@ class WatchdogLink:
 
     def close(self) -> None:
         """Kill the watchdog and close the link. No thread may be in :meth:`receive`. Idempotent."""
-        self.dismiss()
+        self.kill()
         self._socket.close()
 
 

@@ -96,7 +96,7 @@ class Supervisor:
         self._failure: CommandError | None = None
 
     async def __aenter__(self) -> Self:
-        self._job = JobControl(self._pass_on, self._asked_to_stop, self._stop_signals)
+        self._job = JobControl(self._forward, self._asked_to_stop, self._stop_signals)
         return self
 
     def stop_at(self, *numbers: int) -> None:
@@ -114,7 +114,7 @@ class Supervisor:
         finally:
             self._job.close()
             if self._link is not None:
-                self._link.dismiss()
+                self._link.kill()
                 if self._listener is not None:
                     self._listener.join()
                 self._link.close()
@@ -143,7 +143,7 @@ class Supervisor:
         number, output = next(self._numbers), OutputRelay(options.get("tail_bytes", 0))
         child = Child(arguments[0], number, self._send, options.get("held"), output)
         child.quiet = options.get("quiet", False)
-        await child.wait_out_doubt(self.stopping)
+        await child.wait_for_renewal(self.stopping)
         if self._failure is not None:
             raise self._failure
         if self.stopping.is_set() and not child.quiet:
@@ -167,7 +167,7 @@ class Supervisor:
         self._children[number] = child
         child.follow_lease()
         try:
-            await child.begun.wait()
+            await child.started.wait()
         except asyncio.CancelledError:
             await child.close()
             raise
@@ -215,7 +215,7 @@ class Supervisor:
     def _programs(self) -> list[Child]:
         return [child for child in self._children.values() if not child.quiet]
 
-    def _pass_on(self, number: int, to_group: bool) -> bool:
+    def _forward(self, number: int, to_group: bool) -> bool:
         programs = self._programs()
         for child in programs:
             child.send_signal(number, to_group)
@@ -259,7 +259,7 @@ class Supervisor:
                 child = self._children[number]
                 child.pid = pid
                 self._job.started(pid, child.interactive)
-                child.begun.set()
+                child.started.set()
             case "failed", int(number), int(reason):
                 child = self._children.pop(number)
                 child.finish(ProgramStartError(child.name, reason))

@@ -27,7 +27,7 @@ KILL_SHARE = 0.1
 LINGER_SECONDS = 0.5
 """How long children may outlive a program that exited on its own, so that a ``tee`` can flush its last lines."""
 
-UNDEAD_SECONDS = 2.0
+REAP_SECONDS = 2.0
 """How long to wait for killed children. Any that remain are zombies whose parent does not reap them."""
 
 POLL_SECONDS = 0.02
@@ -37,7 +37,7 @@ SLEEP_SECONDS_MAX = 0.5
 """Maximum time to block. Timeouts pause during system sleep, but leases do not."""
 
 
-class Ward:
+class SupervisedProcess:
     """One program supervised by the watchdog.
 
     Attributes:
@@ -80,7 +80,7 @@ class Ward:
         was_ended = self._terminated_at < NEVER or self.status < 0
         if self._leaves_children and not was_ended:
             return True
-        return self.tree.is_gone(search=was_ended) or now >= self._killed_at + UNDEAD_SECONDS
+        return self.tree.is_gone(search=was_ended) or now >= self._killed_at + REAP_SECONDS
 
     def tick(self, now: float) -> float:
         """Send the signals that are due. Return the time of the next tick."""
@@ -104,42 +104,42 @@ class Watchdog:
 
     def __init__(self, link: SupervisorLink) -> None:
         self._link = link
-        self._wards: dict[int, Ward] = {}
+        self._processes: dict[int, SupervisedProcess] = {}
         self._starts = 0
 
     def run(self) -> None:
         """Run until kvctl and all programs have exited."""
         wake_at = NEVER
-        while self._link.is_open or self._wards:
+        while self._link.is_open or self._processes:
             for order in self._link.wait(max(0.0, min(wake_at - shared_time(), SLEEP_SECONDS_MAX))):
-                self._obey(order)
+                self._execute(order)
             self._reap()
             wake_at = NEVER
-            for number, ward in list(self._wards.items()):
+            for number, process in list(self._processes.items()):
                 now = shared_time()
-                ward.tree.owns_orphans = self._starts == 1
+                process.tree.owns_orphans = self._starts == 1
                 if not self._link.is_open:
-                    ward.stop(now)
-                if ward.is_over(now):
-                    self._wards.pop(number).tree.release()
-                    self._link.report("ended", number, ward.status, ward.expired)
+                    process.stop(now)
+                if process.is_over(now):
+                    self._processes.pop(number).tree.release()
+                    self._link.report("ended", number, process.status, process.expired)
                 else:
-                    wake_at = min(wake_at, ward.tick(now))
+                    wake_at = min(wake_at, process.tick(now))
 
-    def _obey(self, order: Message) -> None:
+    def _execute(self, order: Message) -> None:
         match order:
             case "start", int(number), list(words), dict(environ), float(end), float(ttl), tuple(ending):
                 if tree := self._start(number, words, environ, ending[0], end - ttl * TERM_SHARE):
-                    self._wards[number] = Ward(tree, end, ttl, ending)
-            case "extend", int(number), float(deadline) if number in self._wards:
-                self._wards[number].deadline = deadline
-            case "signal", int(number), int(signal), bool(to_group) if number in self._wards:
-                if self._wards[number].is_running:
-                    self._wards[number].tree.send_signal(signal, to_group)
-            case "stop", int(number), int(signal) if number in self._wards:
+                    self._processes[number] = SupervisedProcess(tree, end, ttl, ending)
+            case "extend", int(number), float(deadline) if number in self._processes:
+                self._processes[number].deadline = deadline
+            case "signal", int(number), int(signal), bool(to_group) if number in self._processes:
+                if self._processes[number].is_running:
+                    self._processes[number].tree.send_signal(signal, to_group)
+            case "stop", int(number), int(signal) if number in self._processes:
                 if signal:
-                    self._wards[number].stop_signal = signal
-                self._wards[number].stop(shared_time())
+                    self._processes[number].stop_signal = signal
+                self._processes[number].stop(shared_time())
 
     def _start(
         self, number: int, words: list[bytes], environ: dict[bytes, bytes], stop_signal: int, before: float
@@ -163,13 +163,13 @@ class Watchdog:
 
     def _reap(self) -> None:
         for pid, status, signal in changed_children():
-            for number, ward in self._wards.items():
-                if ward.tree.pid != pid or ward.status is not None:
+            for number, process in self._processes.items():
+                if process.tree.pid != pid or process.status is not None:
                     continue
                 if status is None:
                     self._link.report("suspended", number, signal)
                 else:
-                    ward.exited(status, shared_time())
+                    process.exited(status, shared_time())
 
 
 def main() -> None:

@@ -78,14 +78,14 @@ class WatchdogLink:
         self._received += data
         return take_messages(self._received) if data else None
 
-    def dismiss(self) -> None:
+    def kill(self) -> None:
         """Kill the watchdog, which must have no programs left. Idempotent."""
         self._process.kill()
         self._process.wait()
 
     def close(self) -> None:
         """Kill the watchdog and close the link. No thread may be in :meth:`receive`. Idempotent."""
-        self.dismiss()
+        self.kill()
         self._orders.close()
         self._reports.close()
 

@@ -26,7 +26,7 @@ def run(invocation: Invocation) -> None:
     else:
         new, revision = connected(invocation, lambda kv: list_range(kv.rpc, *resolve(b"", prefix, prefix=True)))
     if prefix and not old and not new:
-        invocation.complain(f"no key has the prefix {invocation.words[1]}; to compare two files, use --to")
+        invocation.eprint(f"no key has the prefix {invocation.words[1]}; to compare two files, use --to")
     counts = Counter(deleted=0, changed=0, new=0, same=0)
     for key in sorted(old.keys() | new.keys()):
         before, after = (state[key].value if key in state else None for state in (old, new))

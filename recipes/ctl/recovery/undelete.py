@@ -37,7 +37,7 @@ EXACT_SECONDS = 2
 """Tolerance within which two times count as equal: two clocks, or the time samples around a revision."""
 
 
-class UndoOffer(NamedTuple):
+class UndoProposal(NamedTuple):
     """A restore plan, a description of its source, and the flags that reproduce it later."""
 
     plan: list[Reversal]
@@ -101,7 +101,7 @@ def _connection_flags(invocation: Invocation) -> list[str]:
 # restore sources
 
 
-async def _from_history(invocation: Invocation, client: Client) -> UndoOffer:
+async def _from_history(invocation: Invocation, client: Client) -> UndoProposal:
     flags = invocation.flags
     newest = await newest_revision(client, invocation.args[0])
     named = flags.number("rev") or flags.number("change")
@@ -118,7 +118,7 @@ async def _from_history(invocation: Invocation, client: Client) -> UndoOffer:
         raise LookupError(f"the history {where} is compacted: restore from a backup with --from FILE") from None
 
 
-def _from_file(invocation: Invocation) -> UndoOffer:
+def _from_file(invocation: Invocation) -> UndoProposal:
     from recipes.ctl.etcdctl.snapshot_files import keys_in
 
     flags = invocation.flags
@@ -127,15 +127,15 @@ def _from_file(invocation: Invocation) -> UndoOffer:
     if not old:
         raise CommandError(EXIT_ERROR, f"{path} has no key with the prefix {invocation.words[0]!r}")
     plan = connected(invocation, lambda client: make_plan(client, old, overwrite=flags.on("overwrite")))
-    return UndoOffer(plan, f"As in {path}, at revision {revision}", f"--from {shlex.quote(path)} --rev {revision}")
+    return UndoProposal(plan, f"As in {path}, at revision {revision}", f"--from {shlex.quote(path)} --rev {revision}")
 
 
-async def _from_revision(invocation: Invocation, client: Client, revision: int, remark: str) -> UndoOffer:
+async def _from_revision(invocation: Invocation, client: Client, revision: int, remark: str) -> UndoProposal:
     old, _ = await list_range(client.rpc, *resolve(b"", invocation.args[0], prefix=True), revision=revision)
     if not old:
         raise LookupError(f"revision {revision} has no key with the prefix {invocation.words[0]!r}: see --list")
     plan = await make_plan(client, old, overwrite=invocation.flags.on("overwrite"))
-    return UndoOffer(plan, f"As at revision {revision}{remark}", f"--rev {revision}")
+    return UndoProposal(plan, f"As at revision {revision}{remark}", f"--rev {revision}")
 
 
 async def _revision_before(invocation: Invocation, client: Client) -> tuple[int, str]:
@@ -144,9 +144,7 @@ async def _revision_before(invocation: Invocation, client: Client) -> tuple[int,
     located = await locate(client)
     now = time.time() if located is None else located.present.unix_ms / 1000
     if abs(now - time.time()) > EXACT_SECONDS:
-        invocation.complain(
-            f"times use the server's clock, which reads {local(now)}; local time is {local(time.time())}"
-        )
+        invocation.eprint(f"times use the server's clock, which reads {local(now)}; local time is {local(time.time())}")
     try:
         is_duration = ":" not in text and text.endswith(("h", "m", "s"))
         moment = now - parse_duration(text) / 1e9 if is_duration else parse_moment(text, now)
@@ -160,7 +158,7 @@ async def _revision_before(invocation: Invocation, client: Client) -> tuple[int,
     return sighting.revision, f" ({f'{early:.2f} s before ' if early >= 0.01 else ''}{local(moment)})"
 
 
-async def _from_loss(invocation: Invocation, client: Client, newest: int) -> UndoOffer:
+async def _from_loss(invocation: Invocation, client: Client, newest: int) -> UndoProposal:
     flags = invocation.flags
     revision = flags.number("change")
     if revision:
@@ -177,7 +175,7 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
     times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # only needed for the prompt
     origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
-    return UndoOffer(plan, origin, f"--change {loss.revision}")
+    return UndoProposal(plan, origin, f"--change {loss.revision}")
 
 
 async def _losses(
@@ -191,7 +189,7 @@ async def _losses(
                 if not loss.is_routine:
                     yield loss
             if progress.is_due():
-                progress.tell(f"the last {newest - reached + 1:,} revisions")
+                progress.report(f"the last {newest - reached + 1:,} revisions")
     finally:
         progress.end()
 
@@ -204,7 +202,7 @@ async def _list_losses(invocation: Invocation, client: Client) -> list[dict[str,
             while len(found) < invocation.flags.number("limit") and (loss := await anext(losses, None)):
                 found.append(loss)
     except CompactedError as error:
-        invocation.complain(f"the history before revision {error.compact_revision} is compacted")
+        invocation.eprint(f"the history before revision {error.compact_revision} is compacted")
     times = await times_of(client, [loss.revision for loss in found])
     return [
         {
@@ -230,7 +228,7 @@ def _when(bracket: Bracket | None) -> str | None:
 # preview, confirmation and restore
 
 
-def _print(invocation: Invocation, offer: UndoOffer) -> None:
+def _print(invocation: Invocation, offer: UndoProposal) -> None:
     invocation.line(f"{offer.origin}:")
     for fate in Fate:
         steps = [step for step in offer.plan if step.fate is fate]
@@ -257,7 +255,7 @@ def _ask(invocation: Invocation, count: int) -> None:
         raise CommandError(EXIT_ERROR, "nothing was written: answer y, or use --yes")
 
 
-async def _write(invocation: Invocation, offer: UndoOffer, connection: Sequence[str], client: Client) -> None:
+async def _write(invocation: Invocation, offer: UndoProposal, connection: Sequence[str], client: Client) -> None:
     writer = UndoWriter(client, offer.plan)
     progress = ProgressLine(invocation, "brought back")
     again = " ".join(["undelete", shlex.quote(invocation.words[0]), offer.flags, *connection])
@@ -267,10 +265,10 @@ async def _write(invocation: Invocation, offer: UndoOffer, connection: Sequence[
         return f"{writer.written:,} of {_keys(writer.total)}"
 
     try:
-        await writer.run(lambda: progress.tell(done()) if progress.is_due() else None)
+        await writer.run(lambda: progress.report(done()) if progress.is_due() else None)
     except (ClientError, asyncio.CancelledError):
         progress.end()
-        invocation.complain(f"stopped after {done()}; resume with: kvctl {again}")
+        invocation.eprint(f"stopped after {done()}; resume with: kvctl {again}")
         raise
     progress.end()
     invocation.line(f"Brought back {_keys(writer.written)}.")

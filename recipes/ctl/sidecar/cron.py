@@ -30,7 +30,7 @@ from recipes.jobs.cron.run_report import RunReport
 TAIL_BYTES = 2048
 """How much output is stored per run. The store keeps 100 runs per job."""
 
-PUNCTUAL_SECONDS = 5.0
+LATE_SECONDS_MIN = 5.0
 """Lateness allowed even with ``--catch-up 0``: no machine claims a run at the exact scheduled time."""
 
 _OVERLAPS: dict[str, Literal["skip", "wait", "allow"]] = {"skip": "skip", "wait": "wait", "allow": "allow"}
@@ -62,7 +62,7 @@ def _read(invocation: Invocation) -> list[CrontabEntry]:
     except ValueError as error:
         raise bad_args(f"{path}: {error}") from None
     for note, line in crontab.notes.items():
-        invocation.complain(f"{path}: line {line}: {note}")
+        invocation.eprint(f"{path}: line {line}: {note}")
     return list(crontab.entries.values())
 
 
@@ -78,7 +78,7 @@ class CrontabRunner:
         if flags.text("overlap") not in _OVERLAPS:
             raise bad_args(f"--overlap {flags.text('overlap')}: expected skip, wait or allow")
         self._overlap = _OVERLAPS[flags.text("overlap")]
-        self._late = max(seconds_of(invocation, "catch-up"), PUNCTUAL_SECONDS)
+        self._late = max(seconds_of(invocation, "catch-up"), LATE_SECONDS_MIN)
         if self._late > LATE_SECONDS_MAX:
             raise bad_args(f"--catch-up: must be at most {LATE_SECONDS_MAX / 3600:g}h")
         self._retry, self._ttl = flags.on("retry"), flags.number("ttl")
@@ -87,7 +87,7 @@ class CrontabRunner:
         self._drain = seconds_of(invocation, "drain")
         self._kill_after = seconds_of(invocation, "kill-after")
         self._invocation = invocation
-        self._say = invocation.complain
+        self._say = invocation.eprint
         self._entries: dict[str, CrontabEntry] = {}
         self._crons: dict[str, ProgramCron] = {}
 
@@ -117,7 +117,7 @@ class CrontabRunner:
                 raise bad_args("the standard input cannot be read again")
             entries = await asyncio.to_thread(_read, self._invocation)
         except (CommandError, InputTooLargeError) as error:
-            self._invocation.complain(f"failed to reload the crontab; keeping the current jobs: {error}")
+            self._invocation.eprint(f"failed to reload the crontab; keeping the current jobs: {error}")
             return list(self._entries.values())
         self._say(f"reloaded {self._invocation.words[0]}")
         return entries

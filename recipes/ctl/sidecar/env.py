@@ -27,7 +27,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
-from recipes.ctl.sidecar.health_checks import OutsideCheck
+from recipes.ctl.sidecar.health_checks import ExternalCheck
 from recipes.ctl.sidecar.readiness import ReadinessListener
 from recipes.ctl.sidecar.serving import when_reachable
 from recipes.ctl.sidecar.variables import variables_from
@@ -69,7 +69,7 @@ def run(invocation: Invocation) -> None:
             await config.close()
 
     if program:
-        supervised(invocation, serve).pass_on()
+        supervised(invocation, serve).propagate()
     else:
         connected(invocation, show)
 
@@ -136,7 +136,7 @@ class Restarter:
         async with self._readiness.listening():
             child = await self._start(self._working)
             while not self._is_over(child):
-                async with self._turn(config, tried, child):
+                async with self._restart_lock(config, tried, child):
                     if not self._is_over(child):
                         child, tried = await self._roll_out(child, config)
         return await child.wait()
@@ -145,7 +145,7 @@ class Restarter:
         return child.gone.is_set() or self._programs.stopping.is_set()
 
     @asynccontextmanager
-    async def _turn(self, config: HotConfig[Variables], tried: Variables, child: Child) -> AsyncIterator[None]:
+    async def _restart_lock(self, config: HotConfig[Variables], tried: Variables, child: Child) -> AsyncIterator[None]:
         """Enter once the settings have changed and the restart lock is held, or on exit or shutdown."""
 
         async def take() -> None:
@@ -176,7 +176,7 @@ class Restarter:
                 break
             try:
                 child = await self._start(tried.root)
-                problem = await self._problem_of(child, tried.root)
+                problem = await self._verify(child, tried.root)
             except ProgramStartError as error:
                 problem = error.reason
             if not problem or self._programs.stopping.is_set():
@@ -209,7 +209,7 @@ class Restarter:
                 await retry.backoff(error)
                 continue
             await first_of(
-                self._prove(self._working, None),
+                self._wait_healthy(self._working, None),
                 config.wait_for(is_newer),
                 child.gone.wait(),
                 self._programs.stopping.wait(),
@@ -228,11 +228,11 @@ class Restarter:
         environ = variables | self._readiness.next_program()
         return await self._programs.start(self._program, environ=environ, kill_after=self._kill_after)
 
-    def _check(self, variables: dict[str, str]) -> OutsideCheck | None:
+    def _check(self, variables: dict[str, str]) -> ExternalCheck | None:
         text = self._check_text
-        return OutsideCheck(text, "", self._check_seconds, self._programs, variables) if text else None
+        return ExternalCheck(text, "", self._check_seconds, self._programs, variables) if text else None
 
-    async def _prove(self, variables: dict[str, str], seconds: float | None) -> None:
+    async def _wait_healthy(self, variables: dict[str, str], seconds: float | None) -> None:
         """Wait until the program is ready, or raise ``TimeoutError``; then wait for ``--settle``."""
         check, retry = self._check(variables), Retry(logger, "--check")
         while True:
@@ -243,11 +243,11 @@ class Restarter:
             if not self._readiness.is_pending:  # otherwise a kvctl run has only just reported that it is starting
                 return
 
-    async def _problem_of(self, child: Child, variables: dict[str, str]) -> str:
+    async def _verify(self, child: Child, variables: dict[str, str]) -> str:
         """Wait until a program is healthy. Return the reason if it fails, otherwise an empty string."""
         try:
             await first_of(
-                self._prove(variables, self._start_seconds), child.gone.wait(), self._programs.stopping.wait()
+                self._wait_healthy(variables, self._start_seconds), child.gone.wait(), self._programs.stopping.wait()
             )
         except TimeoutError:
             what = "it was not registered" if self._readiness.is_pending else "--check did not pass"

@@ -23,7 +23,7 @@ STARTING_SECONDS = 5.0
 """Startup grace period, during which failures of a check that has never passed are not logged."""
 
 
-class OutsideCheck:
+class ExternalCheck:
     """The health check specified by ``--check``. A failure is logged only if its reason has changed.
 
     Args:
@@ -40,7 +40,7 @@ class OutsideCheck:
     def __init__(self, text: str, address: str, seconds: float, programs: Supervisor, environ: Mapping[str, str]):
         self._seconds = seconds
         self._quiet_until = now() + STARTING_SECONDS
-        self._told = ""
+        self._logged = ""
         self._problem: Callable[[], Awaitable[str]]
         if text.lower() == "tcp":
             text = f"tcp://{address.rpartition('://')[2]}"
@@ -59,9 +59,9 @@ class OutsideCheck:
         except OSError as error:
             problem = str(error) or type(error).__name__
         if not problem:
-            self._quiet_until, self._told = 0.0, ""
-        elif problem != self._told and now() >= self._quiet_until:
-            self._told = problem
+            self._quiet_until, self._logged = 0.0, ""
+        elif problem != self._logged and now() >= self._quiet_until:
+            self._logged = problem
             logger.warning("--check failed: %s", problem)
         return not problem
 

@@ -91,9 +91,9 @@ def run(invocation: Invocation) -> None:
 
     try:
         if not supervised(invocation, work):
-            invocation.complain(f"{name!r} is already done")
+            invocation.eprint(f"{name!r} is already done")
     except NotDoneError as error:
         if not error.ended.lost:
-            error.ended.pass_on()
+            error.ended.propagate()
         why = "its lock was lost" if error.ended.lost else "its program was stopped"
         raise CommandError(EXIT_KVCTL_FAILED, f"{name!r} was not marked as done: {why}") from None

@@ -24,7 +24,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import ProgramExit
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor, first_of
-from recipes.ctl.sidecar.health_checks import OutsideCheck
+from recipes.ctl.sidecar.health_checks import ExternalCheck
 from recipes.ctl.sidecar.readiness import LOOPBACK, notify
 from recipes.discovery.registration import Registration
 from recipes.discovery.registry import Registry
@@ -47,18 +47,18 @@ def run(invocation: Invocation) -> None:
     words = [_with_port(word, environ) for word in program]
 
     async def serve(client: Client, programs: Supervisor) -> ProgramExit:
-        async with aclosing(_Announcer(invocation, client, programs, address, environ)) as announcer:
+        async with aclosing(_Registrar(invocation, client, programs, address, environ)) as registrar:
             notify(invocation.environ, "starting")
             child = await programs.start(words, environ=environ, kill_after=kill_after)
             ready = partial(notify, invocation.environ, "ready")
-            await first_of(announcer.run(ready), child.gone.wait(), programs.stopping.wait())
+            await first_of(registrar.run(ready), child.gone.wait(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:  # the program has already received SIGINT
                 if not child.gone.is_set():
-                    await first_of(child.gone.wait(), announcer.drain(drain))
+                    await first_of(child.gone.wait(), registrar.drain(drain))
                 child.stop()
         return await child.wait()
 
-    supervised(invocation, serve, drains=True).pass_on()
+    supervised(invocation, serve, drains=True).propagate()
 
 
 def register(invocation: Invocation) -> None:
@@ -71,15 +71,15 @@ def register(invocation: Invocation) -> None:
     drain = seconds_of(invocation, "drain")
 
     async def keep(client: Client, programs: Supervisor) -> None:
-        async with aclosing(_Announcer(invocation, client, programs, address, environ)) as announcer:
-            await first_of(announcer.run(), programs.stopping.wait())
+        async with aclosing(_Registrar(invocation, client, programs, address, environ)) as registrar:
+            await first_of(registrar.run(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:
-                await announcer.drain(drain)
+                await registrar.drain(drain)
 
     supervised(invocation, keep)
 
 
-class _Announcer:
+class _Registrar:
     """Keeps an instance registered. Without an address, it first waits until the local address is known.
 
     Raises:
@@ -128,7 +128,7 @@ def _registration(
     check = None
     if text := _with_port(flags.text("check"), environ):
         seconds = min(seconds_of(invocation, "check-timeout", zero=False), interval * CHECK_SHARE_MAX)
-        check = OutsideCheck(text, address, seconds, programs, environ).passes
+        check = ExternalCheck(text, address, seconds, programs, environ).passes
     try:
         weight = float(flags.text("weight"))
     except ValueError:
@@ -186,7 +186,7 @@ async def _own_host(invocation: Invocation) -> str:
             await retry.backoff(error)
             continue
         if host == LOOPBACK:
-            invocation.complain("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
+            invocation.eprint("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
         return host
 
 

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 SETTLE_SECONDS = BACKOFF_SECONDS_MAX + 0.2
 """Slightly longer than another client's maximum reconnect backoff."""
 
-REFUSED_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 """Delay between retries of a rejected read."""
 
 Changes = Mapping[str, bytes | None]
@@ -43,7 +43,7 @@ class Selection(NamedTuple):
     is_prefix: bool
 
 
-class SteadyView:
+class StableView:
     """Watches keys and prefixes.
 
     Args:
@@ -54,7 +54,7 @@ class SteadyView:
     def __init__(self, client: Client, on_change: Callable[[Changes, bool], None]) -> None:
         self._client = client
         self._on_change = on_change
-        self._mirrors: dict[Selection, _SteadyMirror] = {}
+        self._mirrors: dict[Selection, _StableMirror] = {}
         self._settling: asyncio.TimerHandle | None = None
 
     async def read(self, selection: Selection) -> dict[str, bytes]:
@@ -64,7 +64,7 @@ class SteadyView:
             ClientError: The cluster rejected the read or is unreachable.
         """
         if selection not in self._mirrors:
-            mirror = _SteadyMirror(self._client, selection, self._changed, self._settle)
+            mirror = _StableMirror(self._client, selection, self._changed, self._settle)
             await mirror.start()
             mirror.show()
             self._mirrors[selection] = mirror
@@ -98,7 +98,7 @@ class SteadyView:
         self._settling = None
         self._show(self._mirrors.values(), is_late=True)
 
-    def _show(self, mirrors: Collection[_SteadyMirror], *, is_late: bool = False) -> None:
+    def _show(self, mirrors: Collection[_StableMirror], *, is_late: bool = False) -> None:
         is_backup = any(mirror.sees_backup() for mirror in mirrors)
         is_settling = self._settling is not None
         changes: dict[str, bytes | None] = {}
@@ -108,7 +108,7 @@ class SteadyView:
             self._on_change(changes, is_late or is_settling)
 
 
-class _SteadyMirror(Mirror):
+class _StableMirror(Mirror):
     """A mirror, plus the state that the view exposes for it.
 
     Attributes:
@@ -120,15 +120,15 @@ class _SteadyMirror(Mirror):
         self, client: Client, selection: Selection, on_change: Callable[[Selection], None], on_back: Callable[[], None]
     ) -> None:
         key = to_bytes(selection.key)
-        super().__init__(client, key, on_change=self._note, on_failed=self._refused, single=not selection.is_prefix)
+        super().__init__(client, key, on_change=self._note, on_failed=self._on_rejected, single=not selection.is_prefix)
         self.expects_another_store = False
         self.has_another_store = False
         self._namespace = client.namespace
         self._selection = selection
-        self._tell = on_change
+        self._notify = on_change
         self._on_back = on_back
         self._is_watched = False
-        self._is_refused = False
+        self._is_rejected = False
         self._knew_old_store = False
         self._shown: State = {}
         self._unshown: set[bytes] = set()
@@ -190,7 +190,7 @@ class _SteadyMirror(Mirror):
 
     def _note(self, changes: list[Change]) -> None:
         self._unshown.update(change.key for change in changes)
-        self._tell(self._selection)
+        self._notify(self._selection)
 
     def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision
@@ -198,10 +198,10 @@ class _SteadyMirror(Mirror):
         # A listing whose watch never started may already have come from the new store.
         self._knew_old_store, self._is_watched = self._is_watched, False
         super().take_listing(state, revision, first=first)
-        self._tell(self._selection)  # a replaced store matters even if the listing is identical
+        self._notify(self._selection)  # a replaced store matters even if the listing is identical
 
     def on_started(self, revision: int) -> None:
-        self._is_watched, self._is_refused = True, False
+        self._is_watched, self._is_rejected = True, False
         super().on_started(revision)
 
     def on_interrupted(self) -> None:
@@ -220,8 +220,8 @@ class _SteadyMirror(Mirror):
         else:
             super().on_failed(error)
 
-    def _refused(self, error: ClientError) -> None:
-        if not self._is_refused:
+    def _on_rejected(self, error: ClientError) -> None:
+        if not self._is_rejected:
             logger.error("cannot watch %r any more: %s; keeping the last known values", self._selection.key, error)
-        self._is_refused = True
-        self.relist(REFUSED_SECONDS)
+        self._is_rejected = True
+        self.relist(RETRY_SECONDS)

@@ -46,7 +46,7 @@ J = TypeVar("J", Job, Delivery)
 
 
 @dataclass(frozen=True, slots=True)
-class _ItemTry:
+class _Attempt:
     """One attempt at a job or delivery, numbered from 1, with the four ways to settle it."""
 
     id: str
@@ -118,14 +118,14 @@ class _ProgramWorker:
         queue = Queue(client, self._name, max_tries=self._tries, retry_delay=self._retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=self._flags.number("ttl"))
         try:
-            await first_of(self._handle(jobs, self._try_of_job), self._programs.stopping.wait())
+            await first_of(self._handle(jobs, self._job_attempt), self._programs.stopping.wait())
         finally:
             await jobs.close()
 
-    def _try_of_job(self, job: Job) -> _ItemTry:
+    def _job_attempt(self, job: Job) -> _Attempt:
         fail = partial(job.nack, delay=retry_seconds(self._retry_delay, job.tries))
         environ = {"KVCTL_QUEUE": self._name}
-        return _ItemTry(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
+        return _Attempt(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
 
     async def consume(self, client: Client) -> None:
         """Process messages from the topic until shutdown."""
@@ -143,20 +143,20 @@ class _ProgramWorker:
 
         async def join_and_handle() -> None:
             await deliveries.join()
-            await self._handle(deliveries, lambda taken: self._try_of_delivery(taken, deliveries.claim_of(taken)))
+            await self._handle(deliveries, lambda taken: self._delivery_attempt(taken, deliveries.claim_of(taken)))
 
         try:
             await first_of(join_and_handle(), self._programs.stopping.wait())
         finally:
             await deliveries.close()
 
-    def _try_of_delivery(self, delivery: Delivery, claim: Partition) -> _ItemTry:
+    def _delivery_attempt(self, delivery: Delivery, claim: Partition) -> _Attempt:
         message = delivery.message
         environ = {"KVCTL_TOPIC": self._name, "KVCTL_OFFSET": str(message.offset)}
         ends = delivery.done, delivery.failed, delivery.reject, delivery.release
-        return _ItemTry(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
+        return _Attempt(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
 
-    async def _handle(self, source: AsyncIterator[J], try_of: Callable[[J], _ItemTry]) -> None:
+    async def _handle(self, source: AsyncIterator[J], attempt_of: Callable[[J], _Attempt]) -> None:
         ended = asyncio.Semaphore(0)
 
         async def counted() -> AsyncIterator[J]:
@@ -167,7 +167,7 @@ class _ProgramWorker:
                 await ended.acquire()
 
         async def handler(taken: J) -> None:
-            item = try_of(taken)
+            item = attempt_of(taken)
             try:
                 await self._run(item)
             except ClientError as error:
@@ -183,7 +183,7 @@ class _ProgramWorker:
             return isolation_seconds(is_last=taken.tries >= self._tries)
         return 0
 
-    async def _run(self, item: _ItemTry) -> None:
+    async def _run(self, item: _Attempt) -> None:
         program = self._words[0]
         if "\0" in item.id:  # it would stop every worker in turn
             return await item.reject("its id has a null character, which no environment can hold")
@@ -192,7 +192,7 @@ class _ProgramWorker:
         except TimeoutError:
             return await self._fail(item, f"{program} did not end in {self._timeout:g} s")
         except CommandError as error:
-            return await self._give_up(item, error)
+            return await self._stop_worker(item, error)
         reason = f"{program} ended with exit code {ended.code}"
         if ended.lost:
             logger.warning("%s/%s may be redelivered: its claim was lost or may have expired", self._name, item.id)
@@ -204,12 +204,14 @@ class _ProgramWorker:
         elif ended.code == EXIT_BAD_ITEM:
             await item.reject(reason)
         elif ended.code in (EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND):
-            await self._give_up(item, CommandError(ended.code, f"{reason}: it cannot start a command that it needs"))
+            await self._stop_worker(
+                item, CommandError(ended.code, f"{reason}: it cannot start a command that it needs")
+            )
         else:
             await self._fail(item, reason)
         return None
 
-    async def _run_program(self, item: _ItemTry) -> ProgramExit:
+    async def _run_program(self, item: _Attempt) -> ProgramExit:
         """Return the program's exit status, or raise ``TimeoutError``. Either way, all its processes have exited."""
         environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
         child = await self._programs.start(
@@ -218,24 +220,24 @@ class _ProgramWorker:
         try:
             async with asyncio.timeout(self._timeout):
                 if isinstance(item.held, Partition):
-                    await first_of(child.gone.wait(), self._until_hand_over(item.id, item.held))
+                    await first_of(child.gone.wait(), self._until_handover(item.id, item.held))
                 else:
                     await child.gone.wait()
         finally:
             await child.close()
         return await child.wait()
 
-    async def _until_hand_over(self, item_id: str, claim: Partition) -> None:
+    async def _until_handover(self, item_id: str, claim: Partition) -> None:
         """Return once the shard has been revoked and the drain period has elapsed."""
         await claim.revoked.wait()
         await asyncio.sleep(self._drain)
         logger.warning("stopping %s/%s: it did not finish in time for the handover of its shard", self._name, item_id)
 
-    async def _fail(self, item: _ItemTry, reason: str) -> None:
+    async def _fail(self, item: _Attempt, reason: str) -> None:
         logger.warning("%s/%s failed on attempt %d of %d: %s", self._name, item.id, item.number, self._tries, reason)
         await item.fail(reason)
 
-    async def _give_up(self, item: _ItemTry, error: CommandError) -> None:
+    async def _stop_worker(self, item: _Attempt, error: CommandError) -> None:
         """Stop the worker: the fault is local to this machine, and would exhaust every item's attempts."""
         self.failure = self.failure or error
         self._programs.stopping.set()

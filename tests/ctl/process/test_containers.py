@@ -82,7 +82,7 @@ async def test_programs_get_the_original_locale(endpoint: str, value: str | None
 
 @pytest.mark.asyncio
 async def test_a_full_log_pipe_does_not_block_the_loop(endpoint: str, kv: Client, tmp_path: Path) -> None:
-    """The address is reported through ``complain``, the failed check through ``logging``."""
+    """The address is reported through ``eprint``, the failed check through ``logging``."""
     source, sink = full_pipe()
     (health := tmp_path / "health").touch()
     check = (f"--check=test -e {health}", "--check-interval=300ms", "--check-failures=1")
@@ -96,7 +96,7 @@ async def test_a_full_log_pipe_does_not_block_the_loop(endpoint: str, kv: Client
             await registered(kv)
             said = b""
             async with asyncio.timeout(STEP_SECONDS):
-                while b"--check does not pass" not in said:
+                while b"--check failed" not in said:
                     said += await asyncio.to_thread(reader.read, 1 << 16)
         finally:
             register.kill()

@@ -141,7 +141,7 @@ async def test_sighup_reloads_the_file_and_runs_finish_even_in_the_background(
         assert await line_of(process) == "begun"
         crontab(tmp_path, "61 * * * *", broken="true")
         process.send_signal(signal.SIGHUP)
-        await complaint(process, "was not reloaded")
+        await complaint(process, "failed to reload")
         for word in ("added", "edited"):
             crontab(tmp_path, "@every 1s", tick=f"echo {word}")
             process.send_signal(signal.SIGHUP)

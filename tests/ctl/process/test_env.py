@@ -48,12 +48,12 @@ async def test_timestamps_stay_rfc_3339(endpoint: str, kv: Client, key: str, sig
 @pytest.mark.parametrize(
     ("keys", "said"),
     [
-        ({}, "no settings at or below app"),
+        ({}, "no settings found at or under app"),
         ({"app": "{}"}, "no fields"),
         ({"app": "[1]"}, "should be an object"),
-        ({"app": '{"a": "\\u0000"}'}, "zero byte"),
+        ({"app": '{"a": "\\u0000"}'}, "NUL byte"),
         ({"app/a": "x" * 140_000}, "128 KiB"),
-        ({"app/a-b": "1", "app/a/b": "2"}, "would both be a_b"),
+        ({"app/a-b": "1", "app/a/b": "2"}, "both map to a_b"),
     ],
 )
 async def test_no_program_starts_with_unusable_settings(endpoint: str, kv: Client, keys: dict, said: str) -> None:
@@ -106,7 +106,7 @@ async def test_the_rollout_waits_until_a_failed_machine_is_back(endpoint: str, k
         assert await line_of(env) == "1"
         up.unlink()
         await kv.put("app/size", "2")
-        await complaint(env, "(exit code 0); going back")
+        await complaint(env, "(exit code 0); rolling back")
         await complaint(env, "the rollout is paused")
         (turn,) = await kv.range("app@restart/", prefix=True)
         up.touch()

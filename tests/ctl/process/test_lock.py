@@ -44,7 +44,7 @@ async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) ->
     async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann", "--ttl=200") as holder:
         key = await line_of(holder)
         refused = await kvctl_here(endpoint, "locks", "release", "jobs")
-        assert refused == (1, "", "Error: nobody holds jobs; below it are jobs/a\n")
+        assert refused == (1, "", "Error: lock jobs is not held; locks under it: jobs/a\n")
         await kvctl_here(endpoint, "locks", "release", "jobs/a")
         lost = f"Error: lock is no longer held: somebody deleted its key {key!r}\n"
         assert await end_of(holder) == (1, "ann\n", lost)
@@ -53,7 +53,7 @@ async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) ->
 async def test_keep_running_only_warns(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, "lock", "job", "--keep-running", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; cat") as holder:
         await kv.delete(await line_of(holder))
-        await complaint(holder, "runs on without it\n")
+        await complaint(holder, "keeps running without it\n")
         holder.stdin.close()
         assert await end_of(holder) == (0, "", "")
 
@@ -101,7 +101,7 @@ async def test_one_word_behind_the_dashes_stays_a_proposal(endpoint: str, kv: Cl
     async with kvctl(endpoint, "elect", "boss", "--", "true") as leader:
         await line_of(leader)
         assert await line_of(leader) == "true"
-        await complaint(leader, "is taken for the proposal")
+        await complaint(leader, "is treated as the proposal")
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ async def test_a_failure_is_repeated_when_asked_and_a_success_never(endpoint: st
     code, out, err = await kvctl_here(endpoint, *ONCE, *ECHO)
     assert (code, out, "--retry" in err) == (125, "", True)
     assert await kvctl_here(endpoint, *ONCE, "--retry", *ECHO) == (0, "ran\n", "")
-    assert await kvctl_here(endpoint, *ONCE, "--retry", *ECHO) == (0, "", "'migrate' is done already\n")
+    assert await kvctl_here(endpoint, *ONCE, "--retry", *ECHO) == (0, "", "'migrate' is already done\n")
 
 
 @pytest.mark.parametrize(("how", "status"), [("terminate", 125), ("kill", -9), ("revoke", 125)])

@@ -148,7 +148,7 @@ async def test_an_http_check_takes_out_and_brings_back(endpoint: str, kv: Client
     async with kvctl(endpoint, *RUN, *check, "--", *server) as run:
         await registered(kv, "up")
         health.unlink()
-        await complaint(run, "--check does not pass: HTTP 404")
+        await complaint(run, "--check failed: HTTP 404")
         await registered(kv)
         health.touch()
         await registered(kv, "up")
@@ -170,7 +170,7 @@ async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, t
     async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", "--check-failures=1", *check) as register:
         await registered(kv, "up")
         (tmp_path / "hang").touch()
-        await complaint(register, "no answer in")
+        await complaint(register, "timed out after")
         await registered(kv)
 
 
@@ -180,12 +180,12 @@ async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, t
         ("run web --port=1 -- false", 1, ""),
         ("run web --port=1 -- notthere", 127, "cannot start 'notthere'"),
         ("run web --port=1 true", 128, "after --"),
-        ("run web -- true", 128, "say where"),
+        ("run web -- true", 128, "address is required"),
         ("run web --port=70000 -- true", 128, "up to 65535"),
-        ("run web --port=1 --address=a:1 -- true", 128, "host alone"),
-        ("run web --port=1 --check=localhost:1/health -- true", 128, "give http://"),
+        ("run web --port=1 --address=a:1 -- true", 128, "only the host"),
+        ("run web --port=1 --check=localhost:1/health -- true", 128, "expected http://"),
         ("run web --port=1 --check-failures=0 -- true", 128, "check_failures"),
-        ("run web --port=1 --stop-signal=KILL -- true", 128, "give one of TERM"),
+        ("run web --port=1 --stop-signal=KILL -- true", 128, "expected one of TERM"),
         ("register web --address=a --check=tcp", 128, "tcp://HOST:PORT"),
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes.ctl.process.messages import encode, take_messages
-from recipes.ctl.process.watchdog import NEVER, Ward
+from recipes.ctl.process.watchdog import NEVER, SupervisedProcess
 
 
 @pytest.mark.parametrize(
@@ -16,22 +16,22 @@ from recipes.ctl.process.watchdog import NEVER, Ward
 def test_one_term_and_then_kill(deadline: float, stop_at: float, term_at: float, kill_at: float) -> None:
     now, sent = 0.0, []
     tree = SimpleNamespace(terminate=lambda _: sent.append(("term", now)), kill=lambda: sent.append(("kill", now)))
-    ward = Ward(tree, deadline, ttl=10, ending=(15, 30, False, False))
-    ward.stop(stop_at)
+    process = SupervisedProcess(tree, deadline, ttl=10, ending=(15, 30, False, False))
+    process.stop(stop_at)
     while now < NEVER:
-        now = ward.tick(now)
+        now = process.tick(now)
     assert sent == [("term", term_at), ("kill", kill_at)]
-    assert ward.expired == (deadline < NEVER)
+    assert process.expired == (deadline < NEVER)
 
 
 def test_awaited_children_run_until_the_lease_is_in_doubt() -> None:
     now, sent = 0.0, []
     tree = SimpleNamespace(terminate=lambda number: sent.append((number, now)))
-    ward = Ward(tree, 10, ttl=10, ending=(3, 30, False, True))
-    ward.exited(0, now)
+    process = SupervisedProcess(tree, 10, ttl=10, ending=(3, 30, False, True))
+    process.exited(0, now)
     while not sent:
-        now = ward.tick(now)
-    assert (sent, ward.expired) == ([(3, 7)], True)
+        now = process.tick(now)
+    assert (sent, process.expired) == ([(3, 7)], True)
 
 
 def test_messages_may_come_byte_by_byte() -> None:

@@ -197,7 +197,7 @@ async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Clien
     [
         ("queue push mail", "standard input is empty"),
         ("queue push mail a b", "one value"),
-        ("queue push --priority=1", "give a name"),
+        ("queue push --priority=1", "expected a name"),
         ("queue push mail a --priority=1000", "priority"),
         pytest.param("queue push mail " + "x" * (2**20 + 1), "store it elsewhere", id="large"),
         ("queue push mail a --id=caf\udce9", "UTF-8"),

@@ -212,11 +212,11 @@ def test_kept_answers_are_those_of_a_new_server(steps: list[tuple[str, int, bool
 
 
 def test_kept_answers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(responder, "KEPT_BYTES_MAX", 5000)
+    monkeypatch.setattr(responder, "CACHE_BYTES_MAX", 5000)
     server = loaded()
     for number in range(50):
         ask(server, f"n{number}.service.kv")
-        assert 0 < len(server._kept) <= 5
+        assert 0 < len(server._cache) <= 5
 
 
 def test_a_damaged_question_gets_a_whole_answer_or_none() -> None:

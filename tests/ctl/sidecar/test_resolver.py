@@ -49,7 +49,7 @@ async def test_a_name_is_followed_despite_a_slow_name_and_a_resolver_outage(
         names.close()
         released.set()
     assert [message.rpartition(": ")[2] for message in caplog.messages if "a.test" in message] == [
-        "it is left out",
-        "its last addresses stay in use",
-        "it is left out",
+        "skipping it",
+        "keeping its last known addresses",
+        "skipping it",
     ]

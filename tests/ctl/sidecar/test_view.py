@@ -11,7 +11,7 @@ import pytest
 from recipes import Client, Put, Session
 from recipes.client.store_identity import StoreIdentity
 from recipes.ctl.sidecar import view as module
-from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
+from recipes.ctl.sidecar.view import Changes, Selection, StableView
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.ctl.sidecar import outage
 from tests.ctl.sidecar.daemons import SECONDS
@@ -31,7 +31,7 @@ async def test_after_an_outage_leased_keys_get_time_to_come_back(monkeypatch: py
         Client(node.endpoint, timeout=SECONDS) as kv,
         Session(kv, ttl=600) as session,
     ):
-        view = SteadyView(client, lambda changes, _: told.put_nowait(changes))
+        view = StableView(client, lambda changes, _: told.put_nowait(changes))
         await view.read(SERVICES)
         leased = [Put(f"services/web/{name}", "1", lease=session.lease_id) for name in ("alive", "dead")]
         await kv.txn(then=[*leased, Put("services/db/1", "1")])
@@ -59,7 +59,7 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
         old, wiped, backup = [await stack.enter_async_context(Client(one.endpoint, timeout=SECONDS)) for one in nodes]
         proxy = await stack.enter_async_context(FaultProxy(nodes[0].endpoint))
         client = await stack.enter_async_context(Client(proxy.endpoint, timeout=SECONDS))
-        view = SteadyView(client, lambda changes, _: told.put_nowait(changes))
+        view = StableView(client, lambda changes, _: told.put_nowait(changes))
         stack.push_async_callback(view.close)
         await view.read(SERVICES)
         for kv in (old, backup):
@@ -98,7 +98,7 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
 async def test_a_refusal_leaves_the_view_which_asks_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(module, "REFUSED_SECONDS", 0.01)
+    monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with (
@@ -108,18 +108,18 @@ async def test_a_refusal_leaves_the_view_which_asks_again(
         Client(node.endpoint, user="root", password="secret", timeout=SECONDS) as root,
     ):
         await kv.put("services/db/1", "old")
-        view = SteadyView(kv, lambda changes, _: told.put_nowait(changes))
+        view = StableView(kv, lambda changes, _: told.put_nowait(changes))
         await view.read(SERVICES)
         await kv.auth.add_user("root", "secret")
         await kv.auth.grant_role("root", "root")
         await kv.auth.enable()
         proxy.drop()
-        await eventually(lambda: "cannot follow" in caplog.text)
+        await eventually(lambda: "cannot watch" in caplog.text)
         await root.put("services/db/1", "new")
         assert await view.read(SERVICES) == {"services/db/1": b"old"}
         await root.auth.disable()
         assert await told.get() == {"services/db/1": b"new"}
-        assert caplog.text.count("cannot follow") == 1
+        assert caplog.text.count("cannot watch") == 1
         await view.close()
 
 

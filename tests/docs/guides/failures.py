@@ -118,7 +118,7 @@ def two_members_with_one_name(reader: Reader) -> None:
 def revoked_client(reader: Reader) -> None:
     reader.follow("run-a-cluster-by-hand#revoke-certificates")
     command = f"ETCDCTL_ENDPOINTS=10.0.0.1:2379 {as_client('shop')} kvctl put a b --command-timeout=2s"
-    look_up(on_terminal(reader, command), "hung up after the TLS handshake", "certificate-revoked")
+    look_up(on_terminal(reader, command), "closed after the TLS handshake", "certificate-revoked")
     look_up_log(reader, "node1", "certificate that was revoked", "certificate-revoked")
 
 

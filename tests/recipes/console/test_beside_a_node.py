@@ -117,7 +117,7 @@ def test_browsers_may_be_served_over_tls(tmp_path: Path, node: EmbeddedNode) -> 
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        (["--cert-file=a.crt"], "--cert-file and --key-file belong together"),
+        (["--cert-file=a.crt"], "--cert-file and --key-file must be set together"),
         (["--cert-file=missing.crt", "--key-file=missing.key"], "missing.crt: no such file or directory"),
     ],
 )

@@ -179,10 +179,10 @@ async def test_config(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     assert "another client changed it" in stale
     assert "cannot be read" in await kvctl("config", "publish", "c", stdin="{", code=1)
     assert "No such file" in await kvctl("config", "publish", "c", str(tmp_path / "none"), code=1)
-    assert "is no version" in await kvctl("config", "rollback", "c", "last", code=128)
+    assert "invalid version" in await kvctl("config", "rollback", "c", "last", code=128)
     assert "has no version 1" in await kvctl("config", "rollback", "c", "1", code=1)
     assert "takes one key" in await kvctl("config", "history", code=128)
-    assert "give name=value" in await kvctl("config", "stage", "c", "--label", "a", stdin="{}", code=128)
+    assert "expected name=value" in await kvctl("config", "stage", "c", "--label", "a", stdin="{}", code=128)
     assert "needs percent below 100" in await kvctl("config", "stage", "c", stdin="{}", code=128)
 
 
@@ -201,12 +201,12 @@ async def test_queue_retry(kv: Client, kvctl: Kvctl) -> None:
         for _ in names:
             await (await jobs.claim(timeout=SECONDS)).nack("by the test")
     assert await kvctl("queue", "retry", "mail", names[1]) == "mail: 1 put back\n"
-    assert "the others are no dead letters" in await kvctl("queue", "retry", "mail", names[1], names[2], code=1)
+    assert "the rest are not dead letters" in await kvctl("queue", "retry", "mail", names[1], names[2], code=1)
     assert [item.text for item in await queue.dead_letters()] == ["a"]
     assert await kvctl("queue", "retry", "mail") == "mail: 1 put back\n"
     assert (await queue.stats()).ready == 3
     assert await kvctl("queue", "re", "-w", "json") == "[]\n"  # a queue's name, no command's beginning
-    assert "needs the name of a queue" in await kvctl("queue", "retry", code=128)
+    assert "requires a queue name" in await kvctl("queue", "retry", code=128)
 
 
 async def test_work(kv: Client, kvctl: Kvctl) -> None:
@@ -278,10 +278,10 @@ async def test_topics_retry(kv: Client, kvctl: Kvctl) -> None:
         assert await kvctl("topics", "retry", "orders", "billing", dead[0]["id"]) == "orders, billing: 1 given back\n"
         async with await group.next(timeout=SECONDS) as message:
             assert (message.id, message.text) == (dead[0]["id"], dead[0]["value"])
-    assert "put no others" in await kvctl("topics", "retry", "orders", "billing", "none", code=1)
+    assert "the rest are not dead letters" in await kvctl("topics", "retry", "orders", "billing", "none", code=1)
     assert await kvctl("topics", "retry", "orders", "billing") == "orders, billing: 1 given back\n"
-    assert "needs the names" in await kvctl("topics", "retry", "orders", code=128)
-    assert "needs the names" in await kvctl("topics", "dead", code=128)
+    assert "requires a topic" in await kvctl("topics", "retry", "orders", code=128)
+    assert "requires a topic" in await kvctl("topics", "dead", code=128)
 
 
 async def test_listings_escape_control_characters_and_bytes_that_are_not_utf8(kv: Client, kvctl: Kvctl) -> None:
@@ -313,5 +313,5 @@ async def test_listings_escape_control_characters_and_bytes_that_are_not_utf8(kv
     await kv.revoke_lease(lease)
     assert json.loads(await kvctl("queue", name, "-w", "json"))[0]["value"] == text
     assert await kvctl("topics", "dead", name, name, "-w", "json") == "[]\n"
-    assert r"nobody holds caf\xe9" in await kvctl("locks", "release", name, code=1)
+    assert r"lock caf\xe9 is not held" in await kvctl("locks", "release", name, code=1)
     assert "not UTF-8" in await kvctl("config", "publish", "c", "--why", name, stdin="{}", code=128)

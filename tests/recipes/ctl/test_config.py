@@ -62,7 +62,7 @@ async def test_a_document_that_does_not_fit_the_programs_schema_is_not_stored(
         assert await kv.get(key) is None
         assert config.refused == 0
         told = await kvctl("config", "publish", key, "--unchecked", stdin=documents[key] % 0, code=1)
-        assert "these stay with what they had" in told
+        assert "these instances keep their previous one" in told
         assert config.refused == 1
 
 
@@ -114,7 +114,7 @@ async def test_a_mistyped_field_is_told_and_stored(kv: Client, endpoint: str, na
         await schema_of(kv, "c")
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
     _, told = await both_outputs("config", "publish", "c", *options, stdin='{"fee_percnt": 2}')
-    assert "'fee_percnt' is no field that programs know" in told
+    assert "unknown field 'fee_percnt'" in told
     assert "did you mean 'fee_percent'?" in told
     assert await kv.get("c") is not None
 
@@ -144,13 +144,13 @@ async def test_a_field_that_stands_twice_is_told(
 ) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace]
     _, told = await both_outputs("config", "publish", key, *options, stdin=document)
-    assert told == "warning: 'size' stands twice, and the last one counts\n"
+    assert told == "warning: duplicate field 'size'; the last value is used\n"
 
 
 async def test_history_without_the_namespace_says_what_is_missing(kv: Client, endpoint: str, namespace: str) -> None:
     await ConfigStore(kv, "c").publish("{}")
     _, told = await both_outputs("config", "history", "c", "--endpoints", endpoint)
-    assert "no configuration at c: if the program's client has a namespace, give it with --namespace" in told
+    assert "no configuration at c: if the application uses a namespace, pass it with --namespace" in told
     listed, told = await both_outputs("config", "history", "c", "--endpoints", endpoint, "--namespace", namespace)
     assert "publish" in listed
     assert not told

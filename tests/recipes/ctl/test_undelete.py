@@ -99,7 +99,7 @@ def test_the_last_deletion_is_shown_and_undone_after_a_yes(folder: Folder, monke
     assert folder.kvctl("undelete @", 1).splitlines()[-5:] == [
         "1 key deleted, to be brought back",
         '+ @a  "1"',
-        "1 key kept, because written since (--overwrite sets them back)",
+        "1 key kept, because written since (--overwrite reverts them)",
         "  @b",
         "Write 1 key? [y/N] Error: nothing was written: answer y, or give --yes",
     ]
@@ -197,7 +197,7 @@ def test_what_happens_while_the_question_stands_is_not_overwritten(folder: Folde
     folder.wipe()
     folder.put(c="shown")
     keyboard = Keyboard(lambda: (folder.put(a="theirs", c="theirs", d="4"), folder.kv.revoke_lease(lease)))
-    assert "3 keys left alone" in folder.kvctl(f"undelete @ --rev {revision} --overwrite", 1, keyboard)
+    assert "3 keys skipped" in folder.kvctl(f"undelete @ --rev {revision} --overwrite", 1, keyboard)
     assert folder.state() == {"a": "theirs", "b": "2", "c": "theirs", "d": "4"}
 
 
@@ -218,7 +218,7 @@ def test_an_undo_shows_progress_and_goes_on_after_ctrl_c(folder: Folder, monkeyp
         said = folder.kvctl("undelete @ --last-change -y", 130, screen=Screen())
     finally:
         signal.signal(signal.SIGINT, before)
-    assert f"go on with: kvctl undelete @ --change {revision} --endpoints={folder.endpoint}\n" in said
+    assert f"resume with: kvctl undelete @ --change {revision} --endpoints={folder.endpoint}\n" in said
     assert 128 <= len(folder.state()) <= 256
     folder.kvctl("undelete @ --last-change -y")
     assert folder.state() == whole
@@ -228,7 +228,7 @@ def test_compacted_history_is_named_and_what_is_left_of_it_is_used(folder: Folde
     revision = folder.put(a="1")
     folder.kv.compact(folder.wipe())
     for flags in ("", "--last-change", f"--rev {revision}", f"--change {revision + 1}"):
-        assert "is compacted: take the keys from a backup" in folder.kvctl(f"undelete @ -y {flags}", 1)
+        assert "is compacted: restore from a backup" in folder.kvctl(f"undelete @ -y {flags}", 1)
     assert "in the future" in folder.kvctl(f"undelete @ -y --rev {revision + 9}", 1)
     folder.kv.compact(folder.put(b="2"))
     folder.wipe()

@@ -39,7 +39,7 @@ def shop() -> Iterator[str]:
 
 
 def test_an_empty_list_names_the_namespace(shop: str) -> None:
-    advice = "below shop/: give --namespace shop/ or set KVCTL_NAMESPACE\n"
+    advice = "under shop/: use --namespace shop/ or set KVCTL_NAMESPACE\n"
     assert kvctl(shop, "services") == ("SERVICE  INSTANCES  UP\n", f"2 services {advice}")
     assert kvctl(shop, "services", "web")[1] == f"web is {advice}"
     assert kvctl(shop, "queue", "--namespace", "shop")[1] == f"1 queue {advice}"

@@ -103,7 +103,7 @@ async def test_kvctl_delete(kv: Client, endpoint: str, namespace: str, group: st
     async with queue.consumer() as jobs:
         await jobs.claim(timeout=SECONDS)
         assert "--force" in await delete("mail", code=1)
-        assert f"give the name of one {kind}" in await delete("mail", "print", code=128)
+        assert f"expected one {kind}" in await delete("mail", "print", code=128)
         assert await delete("mail", "--force") == f"{kind} mail deleted: 3 keys removed\n"
     assert await delete("mail") == f"{kind} mail does not exist: nothing removed\n"
     assert await delete("mail", "-w", "json") == '{"deleted":0}\n'

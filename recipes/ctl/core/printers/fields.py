@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvserver.proto import auth_pb2, kv_pb2, rpc_pb2
 from recipes.ctl.core.gotext import format_duration, quote
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
-from recipes.ctl.core.printers.rows import truth
+from recipes.ctl.core.printers.rows import format_bool
 
 
 class FieldsPrinter(Printer):
@@ -17,7 +17,7 @@ class FieldsPrinter(Printer):
 
     def _field(self, name: str, value: object) -> None:
         if isinstance(value, bool):
-            value = truth(value)
+            value = format_bool(value)
         elif isinstance(value, bytes):
             value = quote(value)
         self.write(f'"{name}" : {value}')

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from kvserver.proto import rpc_pb2
 from recipes.ctl.core.gotext import format_duration, json_string
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
-from recipes.ctl.core.printers.rows import truth
+from recipes.ctl.core.printers.rows import format_bool
 
 MemberResponse = (
     rpc_pb2.MemberAddResponse
@@ -60,7 +60,7 @@ def _value(value: object) -> str:
         return base64(value)
     if isinstance(value, str):
         return json_string(value)
-    return truth(value) if isinstance(value, bool) else str(value)
+    return format_bool(value) if isinstance(value, bool) else str(value)
 
 
 def base64(value: bytes) -> str:
@@ -76,19 +76,19 @@ class JsonPrinter(Printer):
     def message(self, response: Message) -> None:
         self.write(message_json(response))
 
-    def _beside_header(self, header: rpc_pb2.ResponseHeader, *members: str) -> None:
+    def _write_with_header(self, header: rpc_pb2.ResponseHeader, *members: str) -> None:
         self.write("{" + ",".join([*_members(header), *members]) + "}")
 
     def watch(self, response: rpc_pb2.WatchResponse) -> None:
         events = f"[{','.join(map(message_json, response.events))}]" if response.events else "null"
         self.write(
             f'{{"Header":{message_json(response.header)},"Events":{events},'
-            f'"CompactRevision":{response.compact_revision},"Canceled":{truth(response.canceled)},'
-            f'"Created":{truth(response.created)},"CancelReason":{json_string(response.cancel_reason)}}}'
+            f'"CompactRevision":{response.compact_revision},"Canceled":{format_bool(response.canceled)},'
+            f'"Created":{format_bool(response.created)},"CancelReason":{json_string(response.cancel_reason)}}}'
         )
 
     def lease_grant(self, response: rpc_pb2.LeaseGrantResponse) -> None:
-        self._beside_header(
+        self._write_with_header(
             response.header,
             f'"ID":{response.ID}',
             f'"TTL":{response.TTL}',
@@ -96,11 +96,11 @@ class JsonPrinter(Printer):
         )
 
     def lease_keep_alive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
-        self._beside_header(response.header, f'"ID":{response.ID}', f'"TTL":{response.TTL}')
+        self._write_with_header(response.header, f'"ID":{response.ID}', f'"TTL":{response.TTL}')
 
     def lease_time_to_live(self, response: rpc_pb2.LeaseTimeToLiveResponse, keys: bool) -> None:
         shown = "[" + ",".join(map(base64, response.keys)) + "]" if response.keys else "null"
-        self._beside_header(
+        self._write_with_header(
             response.header,
             f'"id":{response.ID}',
             f'"ttl":{response.TTL}',
@@ -110,7 +110,7 @@ class JsonPrinter(Printer):
 
     def leases(self, response: rpc_pb2.LeaseLeasesResponse) -> None:
         shown = ",".join(f'{{"id":{lease.ID}}}' for lease in response.leases)
-        self._beside_header(response.header, f'"leases":[{shown}]')
+        self._write_with_header(response.header, f'"leases":[{shown}]')
 
     def member_list(self, response: rpc_pb2.MemberListResponse) -> None:
         self._members(response)
@@ -141,7 +141,7 @@ class JsonPrinter(Printer):
     def endpoint_health(self, healths: Sequence[Health]) -> None:
         shown = []
         for health in healths:
-            text = f'{{"endpoint":{json_string(health.endpoint)},"health":{truth(health.healthy)}'
+            text = f'{{"endpoint":{json_string(health.endpoint)},"health":{format_bool(health.healthy)}'
             text += f',"took":"{format_duration(health.took_nanoseconds)}"'
             if health.error:
                 text += f',"error":{json_string(health.error)}'

@@ -35,7 +35,7 @@ FILE_STATUS_HEADER = ["hash", "revision", "total keys", "total size", "version"]
 FILE_HASH_HEADER = ["hash", "hash revision", "compact revision"]
 
 
-def truth(value: bool) -> str:
+def format_bool(value: bool) -> str:
     """Format a boolean as Go does."""
     return "true" if value else "false"
 
@@ -49,7 +49,7 @@ def member_rows(response: rpc_pb2.MemberListResponse) -> Rows:
             member.name,
             ",".join(member.peerURLs),
             ",".join(member.clientURLs),
-            truth(member.isLearner),
+            format_bool(member.isLearner),
         ]
         for member in response.members
     ]
@@ -57,7 +57,7 @@ def member_rows(response: rpc_pb2.MemberListResponse) -> Rows:
 
 def health_rows(healths: Sequence[Health]) -> Rows:
     """Return one row per endpoint."""
-    return [[h.endpoint, truth(h.healthy), format_duration(h.took_nanoseconds), h.error] for h in healths]
+    return [[h.endpoint, format_bool(h.healthy), format_duration(h.took_nanoseconds), h.error] for h in healths]
 
 
 def status_rows(statuses: Statuses) -> Rows:
@@ -72,14 +72,14 @@ def status_rows(statuses: Statuses) -> Rows:
             human_bytes(status.dbSizeInUse),
             f"{100 - status.dbSizeInUse * 100 // max(1, status.dbSize)}%",
             human_bytes(status.dbSizeQuota),
-            truth(status.leader == status.header.member_id),
-            truth(status.isLearner),
+            format_bool(status.leader == status.header.member_id),
+            format_bool(status.isLearner),
             str(status.raftTerm),
             str(status.raftIndex),
             str(status.raftAppliedIndex),
             ", ".join(status.errors),
             status.downgradeInfo.targetVersion,
-            truth(status.downgradeInfo.enabled),
+            format_bool(status.downgradeInfo.enabled),
         ]
         for endpoint, status in statuses
     ]
@@ -87,7 +87,7 @@ def status_rows(statuses: Statuses) -> Rows:
 
 def hash_rows(hashes: Hashes) -> Rows:
     """Return one row per endpoint."""
-    return [[endpoint, str(answer.hash), str(answer.hash_revision)] for endpoint, answer in hashes]
+    return [[endpoint, str(response.hash), str(response.hash_revision)] for endpoint, response in hashes]
 
 
 def file_status_row(status: FileStatus) -> list[str]:

@@ -12,7 +12,7 @@ from kvserver.proto.conventions import prefix_end
 from kvserver.system.textfile import readable
 from recipes.ctl.core.gotext import format_duration
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
-from recipes.ctl.core.printers.rows import file_status_row, hash_rows, member_rows, status_rows, truth
+from recipes.ctl.core.printers.rows import file_status_row, format_bool, hash_rows, member_rows, status_rows
 
 
 class SimplePrinter(Printer):
@@ -142,7 +142,7 @@ class SimplePrinter(Printer):
         self.write(", ".join(map(str, hashed)))
 
     def auth_status(self, response: rpc_pb2.AuthStatusResponse) -> None:
-        self.write(f"Authentication Status: {truth(response.enabled)}")
+        self.write(f"Authentication Status: {format_bool(response.enabled)}")
         self.write(f"AuthRevision: {response.authRevision}")
 
     def user_add(self, user: str, response: rpc_pb2.AuthUserAddResponse) -> None:

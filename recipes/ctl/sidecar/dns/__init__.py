@@ -18,7 +18,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.dns.listener import listening
 from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.ctl.sidecar.serving import require, until_stopped, when_reachable
-from recipes.ctl.sidecar.view import Changes, Selection, SteadyView
+from recipes.ctl.sidecar.view import Changes, Selection, StableView
 from recipes.discovery.keys import SERVICES
 
 _DOMAIN = re.compile(r"(?=.{1,128}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
@@ -62,7 +62,7 @@ def run(invocation: Invocation) -> None:
                     places.append(await stack.enter_async_context(listening(host, port, responder.answer)))
                 except OSError as error:
                     raise CommandError(EXIT_ERROR, f"cannot listen on {host}:{port}: {error.strerror}") from None
-            view = SteadyView(client, lambda changes, _: update(changes))
+            view = StableView(client, lambda changes, _: update(changes))
             stack.push_async_callback(view.close)
             update(await when_reachable(lambda: view.read(Selection(SERVICES, True))))
             invocation.line(f"Answering for *.service.{domain} at {', '.join(places)}")

@@ -17,10 +17,10 @@ CONNECTIONS_MAX = 256
 IDLE_SECONDS_MAX = 10.0
 """Timeout for a DNS client to send its next TCP query and read the response."""
 
-QUESTIONS_IN_A_ROW_MAX = 64
+QUERY_BATCH_MAX = 64
 """Maximum UDP DNS queries per event loop iteration. An iteration costs more than a response."""
 
-_QUESTION_BYTES = 4096
+_QUERY_BYTES = 4096
 
 Respond = Callable[[bytes, bool], bytes | None]
 """Takes a message and whether it arrived over TCP, and returns the response."""
@@ -75,11 +75,11 @@ class _DnsDatagrams(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         udp, respond = self._udp, self._respond
         try:
-            for left in reversed(range(QUESTIONS_IN_A_ROW_MAX)):
+            for left in reversed(range(QUERY_BATCH_MAX)):
                 if answer := respond(data, False):
                     udp.sendto(answer, addr)
                 if left:
-                    data, addr = udp.recvfrom(_QUESTION_BYTES)
+                    data, addr = udp.recvfrom(_QUERY_BYTES)
         except BlockingIOError:
             return  # no more queries; or the send buffer is full, and the client will retry
         except OSError as error:

@@ -30,7 +30,7 @@ from recipes.ctl.sidecar.view import Changes
 UDP_BYTES_MAX = 8192
 """Maximum size of a UDP DNS response, for clients that advertise it with EDNS. Matches haproxy's limit."""
 
-KEPT_BYTES_MAX = 32 * 2**20
+CACHE_BYTES_MAX = 32 * 2**20
 """Memory limit of the DNS response cache. The cache is cleared when it is full."""
 
 _PLAIN_UDP_BYTES = 512
@@ -38,14 +38,14 @@ _TCP_BYTES = 65535
 _HEADER_BYTES = 12
 _TYPE_AND_CLASS_BYTES = 4
 _RECORD_BYTES = 12  # record header: a pointer to the query name, type, class, TTL and length
-_KEEPING_BYTES = 800  # Python's memory overhead per cached response
+_CACHE_ENTRY_BYTES = 800  # Python's memory overhead per cached response
 _OPCODE_AND_RD = 0x7900
 
-_Question = tuple[bool, bytes, bytes, bytes]
+_CacheKey = tuple[bool, bytes, bytes, bytes]
 """Cache key: whether the query used TCP, its header without the ID, its lowercased name, and the rest."""
 
 
-class _KeptAnswer:
+class _CachedResponse:
     """A cached response, split so that the ID, name and record order can vary. Hot path: ``tests.bench.names``."""
 
     __slots__ = ("cuts", "header", "kind", "records", "rest")
@@ -72,28 +72,28 @@ class DnsResponder:
     def __init__(self, zone: ServiceZone) -> None:
         self._zone = zone
         self._is_loaded = False
-        self._kept: dict[_Question, _KeptAnswer] = {}
-        self._by_subject: dict[bytes, list[tuple[_Question, int]]] = {}
-        self._kept_bytes = 0
+        self._cache: dict[_CacheKey, _CachedResponse] = {}
+        self._by_subject: dict[bytes, list[tuple[_CacheKey, int]]] = {}
+        self._cache_bytes = 0
 
     def update(self, changes: Changes) -> None:
         """Apply changed registrations."""
         self._is_loaded = True
         for key, value in changes.items():
             for subject in self._zone.update(key, value):
-                self._forget(subject)
+                self._evict(subject)
 
     def forget_host_names(self) -> None:
         """Drop the cached responses that depend on the addresses of host names."""
-        self._forget(HOST_NAMES)
+        self._evict(HOST_NAMES)
 
     def answer(self, message: bytes, is_tcp: bool) -> bytes | None:
         """Return the response to a message, or None if the message is not a query."""
         name_end = message.find(0, _HEADER_BYTES) + 1
         name = message[_HEADER_BYTES:name_end]
         question = (is_tcp, message[2:_HEADER_BYTES], name.lower(), message[name_end:])
-        if (kept := self._kept.get(question)) is not None:
-            return kept.to(message[:2], name)
+        if (cached := self._cache.get(question)) is not None:
+            return cached.to(message[:2], name)
 
         flags = int.from_bytes(message[2:4])
         if len(message) < _HEADER_BYTES or flags & Flag.QR:
@@ -113,9 +113,9 @@ class DnsResponder:
         asked = query.question[0].name
         if not self._is_loaded or asked.to_wire() != name:  # a zero byte within a label, or a pointer
             return wire
-        kept = _KeptAnswer(wire, name_end, response.answer)
-        self._keep(self._zone.subject(asked), question, kept, len(message) + len(wire) + _KEEPING_BYTES)
-        return kept.to(message[:2], name)
+        cached = _CachedResponse(wire, name_end, response.answer)
+        self._store(self._zone.subject(asked), question, cached, len(message) + len(wire) + _CACHE_ENTRY_BYTES)
+        return cached.to(message[:2], name)
 
     def _fill(self, response: dns.message.Message, query: dns.message.Message) -> Rcode:
         """Add the answer records to the response and return the response code."""
@@ -147,18 +147,18 @@ class DnsResponder:
         """
         return dns.rrset.from_rdata(name, self._zone.ttl, record.to_generic())
 
-    def _keep(self, subject: bytes, question: _Question, answer: _KeptAnswer, size: int) -> None:
-        if self._kept_bytes + size > KEPT_BYTES_MAX:
+    def _store(self, subject: bytes, question: _CacheKey, answer: _CachedResponse, size: int) -> None:
+        if self._cache_bytes + size > CACHE_BYTES_MAX:
             for other in list(self._by_subject):
-                self._forget(other)
-        self._kept[question] = answer
+                self._evict(other)
+        self._cache[question] = answer
         self._by_subject.setdefault(subject, []).append((question, size))
-        self._kept_bytes += size
+        self._cache_bytes += size
 
-    def _forget(self, subject: bytes) -> None:
+    def _evict(self, subject: bytes) -> None:
         for question, size in self._by_subject.pop(subject, ()):
-            del self._kept[question]
-            self._kept_bytes -= size
+            del self._cache[question]
+            self._cache_bytes -= size
 
 
 def _bare_error(message: bytes, code: Rcode) -> bytes:

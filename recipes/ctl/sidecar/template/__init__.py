@@ -18,7 +18,7 @@ from recipes.ctl.sidecar.template.targets import targets_of
 def run(invocation: Invocation) -> None:
     """Write the files once, or keep them up to date until interrupted."""
     require("jinja2", "Jinja2", "template")
-    from recipes.ctl.sidecar.template.updater import FileKeeper
+    from recipes.ctl.sidecar.template.updater import FileUpdater
 
     flags = invocation.flags
     targets = targets_of(invocation.words, flags)
@@ -26,10 +26,10 @@ def run(invocation: Invocation) -> None:
         raise bad_args("--wait and --max-wait must be 0 or more, --reload-timeout more than 0")
 
     async def keep(client: Client) -> None:
-        async with aclosing(FileKeeper(invocation, client, targets)) as keeper:
+        async with aclosing(FileUpdater(invocation, client, targets)) as updater:
             if not flags.on("once") and not flags.on("dry-run"):
-                await until_stopped(keeper.follow())
-            elif not await until_stopped(keeper.update()):
+                await until_stopped(updater.follow())
+            elif not await until_stopped(updater.update()):
                 raise CommandError(EXIT_ERROR, None)
 
     with invocation.background_log():

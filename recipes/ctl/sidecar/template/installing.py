@@ -67,7 +67,7 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
         return []
     with ExitStack() as undo:
         for target in changed:
-            new = _beside(target, "new")
+            new = _sibling(target, "new")
             undo.callback(new.unlink, missing_ok=True)
             _write(new, contents[target], target.destination, target.mode)
             if NEW_FILE in target.check:
@@ -79,8 +79,8 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
         _run([*checks, changed[0].reload], environ, seconds)
         undo.pop_all()
     for target in changed:
-        _beside(target, "old").unlink(missing_ok=True)
-        _beside(target, "none").unlink(missing_ok=True)
+        _sibling(target, "old").unlink(missing_ok=True)
+        _sibling(target, "none").unlink(missing_ok=True)
     return changed
 
 
@@ -91,30 +91,30 @@ def _is_installed(target: TargetFile, content: bytes) -> bool:
 
 
 def _is_unfinished(target: TargetFile) -> bool:
-    return _beside(target, "old").exists() or _beside(target, "none").exists()
+    return _sibling(target, "old").exists() or _sibling(target, "none").exists()
 
 
-def _beside(target: TargetFile, role: str) -> Path:
+def _sibling(target: TargetFile, role: str) -> Path:
     """Return a hidden sibling path that matches neither ``*`` nor ``*.conf``."""
     return target.destination.with_name(f".{target.destination.name}.kvctl-{role}")
 
 
 def _replace(target: TargetFile, undo: ExitStack) -> None:
     """Rename the new file into place, such that a rollback needs no free disk space."""
-    path, old = target.destination, _beside(target, "old")
+    path, old = target.destination, _sibling(target, "old")
     if not _is_unfinished(target) and (present := content_of(path)) is not None:
-        copy = _beside(target, "copy")
+        copy = _sibling(target, "copy")
         undo.callback(copy.unlink, missing_ok=True)
         _write(copy, present, path, None)
         copy.replace(old)
     if not old.exists():
-        mark = _beside(target, "none")
+        mark = _sibling(target, "none")
         mark.touch()
         undo.callback(mark.unlink, missing_ok=True)
         undo.callback(path.unlink, missing_ok=True)
     else:
         undo.callback(_restore, old, path)
-    _move(_beside(target, "new"), path)
+    _move(_sibling(target, "new"), path)
 
 
 def _restore(old: Path, path: Path) -> None:

@@ -20,7 +20,7 @@ from recipes.ctl.sidecar.serving import on_hangup, when_reachable
 from recipes.ctl.sidecar.template.installing import InstallError, content_of, install
 from recipes.ctl.sidecar.template.rendering import FileRenderer, RenderError
 from recipes.ctl.sidecar.template.targets import TargetFile, groups_of
-from recipes.ctl.sidecar.view import Selection, SteadyView
+from recipes.ctl.sidecar.view import Selection, StableView
 from recipes.errors import ClientError, DeadlineExceededError
 
 URGENT_SECONDS = 0.2
@@ -60,7 +60,7 @@ class Debouncer:
         self._latest = math.inf
 
 
-class FileKeeper:
+class FileUpdater:
     """Keeps the target files up to date.
 
     Raises:
@@ -73,12 +73,12 @@ class FileKeeper:
         self._loop = asyncio.get_running_loop()
         self._groups = groups_of(targets)
         self._changes = Debouncer(self._flags.seconds("wait"), self._flags.seconds("max-wait"))
-        self._view = SteadyView(client, lambda _, is_late: self._changes.note(is_urgent=is_late))
+        self._view = StableView(client, lambda _, is_late: self._changes.note(is_urgent=is_late))
         self._read_in_round: dict[Selection, Mapping[str, bytes]] = {}
         self._resolver = HostResolver(self._changes.note)
         self._hosts_in_round: set[str] = set()
         self._lookup_seconds = FIRST_LOOKUP_SECONDS
-        self._was_refused = False
+        self._was_rejected = False
         self._needs_retry = False
         self._is_ready = False
         try:
@@ -98,7 +98,7 @@ class FileKeeper:
         on_hangup(lambda: self._changes.note(is_urgent=True))
         while True:
             was_current |= await when_reachable(self._update_or_keep)
-            if self._was_refused and not was_current:
+            if self._was_rejected and not was_current:
                 raise CommandError(EXIT_ERROR, None)
             self._notify_if_ready()
             with suppress(TimeoutError):
@@ -126,7 +126,7 @@ class FileKeeper:
             ClientError: A template reads uncached keys while the cluster is unreachable.
         """
         self._read_in_round, self._hosts_in_round = {}, set()
-        self._was_refused = self._needs_retry = False
+        self._was_rejected = self._needs_retry = False
         is_current = True
         for group in self._groups:
             updating = self._loop.run_in_executor(None, self._update, group)
@@ -162,7 +162,7 @@ class FileKeeper:
             try:
                 self._read_in_round[selection] = reading.result()
             except ClientError:
-                self._was_refused = True
+                self._was_rejected = True
                 raise
         return self._read_in_round[selection]
 
@@ -178,13 +178,13 @@ class FileKeeper:
                     self._print_difference(target, content)
             else:
                 for target in install(contents, self._invocation.environ, self._flags.seconds("reload-timeout")):
-                    self._invocation.complain(f"wrote {target.destination}")
+                    self._invocation.eprint(f"wrote {target.destination}")
         except DeadlineExceededError:  # an OSError too
             raise
         except (RenderError, InstallError, OSError) as error:
             self._needs_retry |= not isinstance(error, RenderError)
             names = ", ".join(str(target.destination) for target in group)
-            self._invocation.complain(f"{names} left unchanged: {error}")
+            self._invocation.eprint(f"{names} left unchanged: {error}")
             return False
         return True
 
