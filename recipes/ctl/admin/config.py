@@ -100,7 +100,7 @@ def stage(invocation: Invocation) -> None:
     try:
         percent = float(invocation.flags.text("percent"))
     except ValueError:
-        raise bad_args(f"--percent={invocation.flags.text('percent')}: expected a number above 0, up to 100") from None
+        raise bad_args(f"--percent={invocation.flags.text('percent')}: must be above 0 and at most 100") from None
 
     async def change(store: ConfigStore) -> int:
         return await store.stage(document, percent=percent, labels=labels, why=why, who=who)

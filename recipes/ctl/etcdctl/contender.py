@@ -87,12 +87,12 @@ class Acquisition:
         ):
             session = Session(client, ttl=max(self._invocation.flags.number("ttl"), TTL_SECONDS_MIN), tied_to_loop=True)
             try:
-                held, response, revision = await programs.unless_stopped(self._acquire(session))
+                held, found, revision = await programs.unless_stopped(self._acquire(session))
                 if self._program:
-                    environ = {"ETCD_LOCK_KEY": os.fsdecode(response.kvs[0].key), "ETCD_LOCK_REV": str(revision)}
+                    environ = {"ETCD_LOCK_KEY": os.fsdecode(found.kvs[0].key), "ETCD_LOCK_REV": str(revision)}
                     await self._run(programs, held, environ)
                 else:
-                    await self._hold(programs, held, response)
+                    await self._hold(programs, held, found)
             finally:
                 await session.close()
 
@@ -115,14 +115,14 @@ class Acquisition:
             except TimeoutError:
                 await session.close()
                 raise await self._not_free(session.client, name) from None
-        response = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
+        found = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)
         session.check()
-        if not response.kvs:
+        if not found.kvs:
             raise CommandError(EXIT_ERROR, "lock lost on init")
         return (
             Held(contender, session, what=self._what),
-            response,
-            contender.token if immediate else response.header.revision,
+            found,
+            contender.token if immediate else found.header.revision,
         )
 
     async def _not_free(self, client: Client, name: bytes) -> CommandError:
@@ -131,11 +131,11 @@ class Acquisition:
         holder = "another client" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
-    async def _hold(self, programs: Supervisor, held: Held, response: rpc_pb2.RangeResponse) -> None:
+    async def _hold(self, programs: Supervisor, held: Held, found: rpc_pb2.RangeResponse) -> None:
         invocation, session = self._invocation, held.session
         if self._value is None:
-            response.kvs[0].value = b""
-        invocation.printer().get(response)
+            found.kvs[0].value = b""
+        invocation.printer().get(found)
         invocation.stdout.flush()
         lost = session.lost if invocation.flags.on("keep-running") else held.lost
         await first_of(programs.stopping.wait(), lost.wait())

@@ -12,13 +12,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from kvserver.system.bounded_input import InputTooLargeError, read_line
 from recipes._base.environment import variables_of
-from recipes.ctl.core.exit_codes import (
-    EXIT_ERROR,
-    EXIT_INTERRUPTED,
-    EXIT_INVALID_INPUT,
-    CommandError,
-    bad_args,
-)
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, CommandError, bad_args
 from recipes.ctl.core.flags import FlagError, FlagSet
 from recipes.ctl.core.gotext import quote, raw
 from recipes.ctl.core.invocation import Invocation
@@ -31,7 +25,7 @@ from recipes.ctl.tree import watch_command
 _BAD_NUMBER = "bad number of arguments"
 
 
-class WatchCommand(NamedTuple):
+class WatchSpec(NamedTuple):
     """A watch request, and the program to run for each event."""
 
     request: rpc_pb2.WatchCreateRequest
@@ -50,11 +44,11 @@ def run(invocation: Invocation) -> None:
     words, program = split_program(_after_name(invocation.arguments), invocation.words, environment, interactive=False)
     client = invocation.client()
     try:
-        order = WatchCommand(watch_request(words, invocation.flags), program)
+        spec = WatchSpec(watch_request(words, invocation.flags), program)
     except ValueError as error:
         raise bad_args(str(error)) from None
     watcher = ResumingWatches(client)
-    watch = watcher.add(order.request)
+    watch = watcher.add(spec.request)
 
     def has_responses() -> bool:
         watcher.pump()
@@ -63,7 +57,7 @@ def run(invocation: Invocation) -> None:
     try:
         while not (watch.cancelled and not watch.responses):
             client.wait(has_responses)
-            _print(invocation, watch, order.program)
+            _print(invocation, watch, spec.program)
     except CallError as error:
         invocation.eprint(f"watch was canceled ({error})")
     raise CommandError(EXIT_INTERRUPTED, "watch is canceled by the server")
@@ -221,14 +215,14 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
                 raise line
             if not line.endswith(b"\n"):
                 raise CommandError(EXIT_INVALID_INPUT, "error reading watch request line: EOF")
-            order = _read_command(invocation, watcher, line[:-1], environment)
-            if order is not None:
-                watches.append((watcher.add(order.request), order.program))
+            spec = _read_spec(invocation, watcher, line[:-1], environment)
+            if spec is not None:
+                watches.append((watcher.add(spec.request), spec.program))
 
 
-def _read_command(
+def _read_spec(
     invocation: Invocation, watcher: ResumingWatches, line: bytes, environment: list[str]
-) -> WatchCommand | None:
+) -> WatchSpec | None:
     """Parse an interactive command. Return the watch to create, or execute any other command.
 
     Raises:
@@ -255,7 +249,7 @@ def _read_command(
             raise bad_args(str(error)) from None
         own, program = split_program(words[1:], rest, environment, interactive=True)
         try:
-            return WatchCommand(watch_request(own, flags), program)
+            return WatchSpec(watch_request(own, flags), program)
         except ValueError as error:
             invocation.eprint(f"Invalid command {text} ({error})")
     return None

@@ -73,8 +73,7 @@ def _send_and_print(invocation: Invocation, field: str, send: Callable[[Client],
             return await send(client)
         except OutcomeUnknownError as error:
             raise CommandError(
-                EXIT_ERROR,
-                f"{error.message}; to avoid a duplicate, retry the command with --id {shlex.quote(error.id)}",
+                EXIT_ERROR, f"{error.message}; to store it once, retry the command with --id {shlex.quote(error.id)}"
             ) from None
 
     result = connected(invocation, attempt)

@@ -76,9 +76,7 @@ def _pair(word: str) -> dict[str, object]:
     drive, rest = os.path.splitdrive(word)
     source, _, destination = rest.partition(":")
     if not source or not destination or ":" in os.path.splitdrive(destination)[1]:
-        raise bad_args(
-            f"{word}: expected TEMPLATE:FILE, such as web.j2:/etc/nginx/web.conf; use --reload for a command"
-        )
+        raise bad_args(f"{word}: expected TEMPLATE:FILE, such as web.j2:/etc/web.conf; use --reload for a command")
     return {"source": drive + source, "destination": destination}
 
 
