@@ -68,7 +68,7 @@ async def test_waiting_in_vain_ends_with_a_sentence(node: EmbeddedNode) -> None:
             (deliveries.next(timeout=SOON), "no message for group 'billing' in 0.05 s"),
             (events.next(timeout=SOON), "no event in 0.05 s"),
             (Topic(kv, "orders").subscribe().next(timeout=SOON), "no message of topic 'orders' in 0.05 s"),
-            (Cron(kv, "report", "@yearly").next(timeout=SOON), "job 'report': no time fell to this process in 0.05 s"),
+            (Cron(kv, "report", "@yearly").next(timeout=SOON), "job 'report': this process claimed no run in 0.05 s"),
         ):
             with pytest.raises(WaitTimeoutError) as caught:
                 await waiting

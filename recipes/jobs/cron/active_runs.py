@@ -1,16 +1,15 @@
-"""Runs of a timetable that have begun, so that one whose process dies can be given to another.
+"""Tracks the active runs of a cron job, so that another process can retry a run whose process died.
 
-Keys, beside those of :mod:`recipes.jobs.cron.cron`: ``fires.open/<job>/<time>``, from the beginning of a run to its
-end, JSON with who runs it and how often it was begun; ``fires.claims/<job>/<time>``, leased by the process that runs
-it. ::
+Keys, in addition to those of :mod:`recipes.jobs.cron.cron`: ``fires.open/<job>/<time>`` exists while the run is
+unfinished and holds JSON with its owner and attempt count; ``fires.claims/<job>/<time>`` is leased by the owner. ::
 
-    (time taken) --> open and claimed --(ended)--> gone
-                     open and claimed --(process died)--> open --(begun again)--> open and claimed
-                     open, begun TRIES_MAX times --> gone, and the time's record says that it was given up
+    (time claimed) --> open and claimed --(finished)--> deleted
+                       open and claimed --(process died)--> open --(retried)--> open and claimed
+                       open, TRIES_MAX attempts --> deleted, and the history records "given-up"
 
-A run whose handler failed is open again, and its record says from when on it may be begun (``not_before``). A run that
-is never to be begun again has only the claim, which tells other processes that the job is running; with
-``notices_deaths`` it is open too, and given up when its process dies.
+A failed run stays open, and its record holds the earliest retry time (``not_before``). A run without retries has only
+the claim, which shows other processes that the job is running. With ``detects_crashes`` it is open too, and is
+abandoned if its process dies.
 """
 
 from __future__ import annotations
@@ -39,27 +38,28 @@ from recipes.locks.owner import current_caller
 logger = logging.getLogger("recipes.cron.begun_runs")
 
 TRIES_MAX = 5
-"""How often a run is begun: one that kills its process must not kill all of them, again and again."""
+"""Maximum attempts per run, so that a run that crashes its process cannot keep crashing all of them."""
 
 ENDED = "ended"
 FAILED = "failed"
 SKIPPED = "skipped"
 GIVEN_UP = "given-up"
-"""What the record of a time says behind its owner, for people who look. The seconds that it took follow ``ended``
-and ``failed``, and then the report of a program."""
+"""Informational states that follow the owner in a history record. ``ended`` and ``failed`` are followed by the duration
+in seconds and, for a program, its report.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run that this process has begun.
+    """A run that this process has started.
 
     Attributes:
-        time: The time's text, the last part of its keys.
-        claim: The key that lives as long as the run is this process's.
-        token: The revision at which it was taken.
-        tries: How often it was begun, this time included.
-        session: What keeps the claim.
-        began_at: When, in seconds of :func:`~recipes.client.lease_clock.now`.
+        time: The scheduled time, as the last segment of the run's keys.
+        claim: The key that exists while this process owns the run.
+        token: The revision at which the run was claimed.
+        tries: The attempt number, starting at 1.
+        session: The session that holds the claim.
+        began_at: The start time, from :func:`~recipes.client.lease_clock.now`.
     """
 
     time: str
@@ -70,22 +70,22 @@ class Run:
     began_at: float
 
 
-class BegunRuns:
-    """The runs of one job.
+class ActiveRuns:
+    """The active runs of one cron job.
 
     Args:
         client: The client.
         job: The job's name.
-        name: Who this process is; unique.
-        ttl: Seconds after which others get a run whose process died.
-        retry: Whether runs that did not end well are begun again.
+        name: The unique name of this process.
+        ttl: Seconds until other processes can take over the run of a dead process.
+        retry: Whether to retry failed runs.
 
     Attributes:
-        notices_deaths: Whether runs are kept open and looked after, which ``retry`` needs.
+        detects_crashes: Whether open runs are recorded and monitored. Required for ``retry``.
     """
 
     def __init__(self, client: Client, job: str, name: str, ttl: int, *, retry: bool) -> None:
-        self.retry = self.notices_deaths = retry
+        self.retry = self.detects_crashes = retry
         self._tries_max = TRIES_MAX if retry else 1
         self._client = client
         self._job = job
@@ -93,17 +93,17 @@ class BegunRuns:
         self._ttl = ttl
         self._open = f"{OPEN_RUNS}{job}/"
         self._claims = f"{RUN_CLAIMS}{job}/"
-        self._mine: dict[Run, object] = {}  # with the task or thread that got each
+        self._mine: dict[Run, object] = {}  # run -> the task or thread that received it
         self._loop: asyncio.AbstractEventLoop | None = None
         self._retry_at = math.inf
         self._seen_revision = 0
 
     def claims(self) -> Get:
-        """Return the read that finds the runs under way, in all processes."""
+        """Return the read that lists the active runs of all processes."""
         return Get(self._claims, prefix=True, keys_only=True)
 
     def none_began(self, revision: int) -> Compare:
-        """Return the condition that no run is under way which began after a revision."""
+        """Return the condition that no active run started after ``revision``."""
         return ModRevision(self._claims, prefix=True) < revision + 1
 
     async def begin(
@@ -115,13 +115,13 @@ class BegunRuns:
         *,
         is_wanted: Callable[[], bool] = lambda: False,
     ) -> Run | None:
-        """Begin a run, in one txn with ``then``; return None if ``when`` does not hold.
+        """Start a run, in the same txn as ``then``. Return None if ``when`` fails.
 
-        A txn without an answer is repeated under the same session while ``is_wanted()``: if its claim ended, others
-        would take the run for one whose process died.
+        If the response is lost, the txn is retried under the same session while ``is_wanted()`` holds. Dropping the
+        claim instead would look like a crash to other processes.
         """
         claim = self._claims + time
-        if self.notices_deaths:
+        if self.detects_crashes:
             then = [*then, Put(self._open + time, json.dumps({"owner": self._name, "tries": tries}))]
         session = await Session(self._client, ttl=self._ttl).open()
         token = 0
@@ -140,7 +140,7 @@ class BegunRuns:
         then: Sequence[Operation],
         is_wanted: Callable[[], bool],
     ) -> int:
-        """Return the revision at which the claim became the session's, 0 if it did not."""
+        """Return the revision at which the session acquired the claim, or 0 if it did not."""
         attempts = Attempts(session, claim)
         then = [*then, Put(claim, self._name, lease=session)]
         while True:
@@ -159,26 +159,26 @@ class BegunRuns:
             return found.create_revision if found is not None and found.lease_id == session.lease_id else 0
 
     async def drop_claim(self, time: str, revision: int) -> None:
-        """Delete the claim that an attempt of this process left up to a revision; never that of the next attempt."""
+        """Delete a claim that this process left behind at or before ``revision``; a newer claim is kept."""
         claim = self._claims + time
         await self._client.txn(when=[ModRevision(claim) < revision + 1], then=[Delete(claim)])
 
     def hand_out(self, run: Run) -> None:
-        """Take note that a run is the caller's until :meth:`end`, or until the caller's task fails."""
+        """Assign a run to the caller until :meth:`end` is called or the caller's task fails."""
         self._mine[run] = caller = current_caller()
         self._loop = asyncio.get_running_loop()
         if isinstance(caller, asyncio.Task):
-            caller.remove_done_callback(self._caller_ended)  # one for all its runs
+            caller.remove_done_callback(self._caller_ended)  # one callback covers all runs of the task
             caller.add_done_callback(self._caller_ended)
 
     async def take_over(self, current: float, *, alone: bool) -> Run | None:
-        """Begin a run again that failed or whose process died, if there is one.
+        """Retry a run that failed or whose process died, if there is one.
 
         Args:
-            current: The servers' time, in seconds since 1970.
-            alone: Only while no other run is under way.
+            current: The server time, in Unix seconds.
+            alone: Retry only if no other run is active.
         """
-        while self.notices_deaths:
+        while self.detects_crashes:
             self._seen_revision, self._retry_at = 0, math.inf
             seen = await self._client.txn(then=[Get(self._open, prefix=True), self.claims()])
             claimed = {item.key.rpartition("/")[2] for item in seen.range(1)}
@@ -188,42 +188,44 @@ class BegunRuns:
             if first is None or left > 0:
                 self._seen_revision, self._retry_at = seen.revision, now() + left
                 break
-            run = await self._begin_again(first, [self.none_began(seen.revision)] if alone else [])
+            run = await self._retry_run(first, [self.none_began(seen.revision)] if alone else [])
             if run is not None:
                 return run
         return None
 
-    async def _begin_again(self, item: KeyValue, when: Sequence[Compare]) -> Run | None:
+    async def _retry_run(self, item: KeyValue, when: Sequence[Compare]) -> Run | None:
         time = item.key.rpartition("/")[2]
         owner, tries = parse_open_run(item)
         unchanged = [ModRevision(item.key) == item.mod_revision, CreateRevision(self._claims + time) == 0]
         if tries >= self._tries_max:
             record = Put(f"{RUNS}{self._job}/{time}", f"{owner} {GIVEN_UP}")
             if await self._client.txn(when=unchanged, then=[Delete(item.key), record]):
-                self._tell_given_up(time, owner, tries)
+                self._log_abandoned(time, owner, tries)
             return None
         run = await self.begin(time, [*unchanged, *when], tries=tries + 1)
         if run is not None:
-            logger.warning("job %r at %s is begun again: the process of %s did not end it", self._job, time, owner)
+            logger.warning("job %r at %s is being retried: %s did not finish it", self._job, time, owner)
         return run
 
-    def _tell_given_up(self, time: str, owner: str, tries: int) -> None:
+    def _log_abandoned(self, time: str, owner: str, tries: int) -> None:
         if self.retry:
-            logger.error("job %r at %s is given up: it was begun %d times and never ended", self._job, time, tries)
+            logger.error("job %r at %s is abandoned after %d unfinished attempts", self._job, time, tries)
         else:
-            logger.error("job %r at %s is given up: %s died or was cut off", self._job, time, owner.partition(" ")[0])
+            logger.error(
+                "job %r at %s is abandoned: %s died or was disconnected", self._job, time, owner.partition(" ")[0]
+            )
 
     @property
     def watchable(self) -> bool:
-        """Whether :meth:`wait` can be used: the last look succeeded, and news since then can be waited for."""
+        """Whether :meth:`wait` is usable: the last read succeeded, so there is a revision to watch from."""
         return self._seen_revision > 0
 
     async def wait(self, seconds: float, closed: asyncio.Event) -> None:
-        """Wait until there may be a run to take over, for so many seconds at most, or until closed."""
+        """Wait until a run may need a retry, ``seconds`` elapse or ``closed`` is set."""
         await self.wait_for_end(self._seen_revision, min(seconds, self._retry_at - now()), closed)
 
     async def wait_for_end(self, revision: int, seconds: float, closed: asyncio.Event) -> None:
-        """Wait until a claim ends after a revision, for so many seconds at most, or until closed."""
+        """Wait until a claim is deleted after ``revision``, ``seconds`` elapse or ``closed`` is set."""
         events = self._client.watch(self._claims, prefix=True, start_revision=revision + 1, puts=False)
         waiting = [asyncio.ensure_future(closed.wait()), asyncio.ensure_future(_quietly(events.next()))]
         try:
@@ -234,10 +236,10 @@ class BegunRuns:
                 task.cancel()
             await asyncio.wait(waiting)
 
-    # the end
+    # completion
 
     async def end(self, *, everything: bool = False) -> None:
-        """Record that the caller's run has ended, so that nobody begins it again; all runs if ``everything``."""
+        """Mark the caller's run as finished, so that it is not retried. With ``everything``, mark all runs."""
         for run, caller in list(self._mine.items()):
             if run in self._mine and (everything or _is_over(caller)):
                 await shielded(self.record_end(self._take_back(run)))
@@ -249,21 +251,21 @@ class BegunRuns:
         return run
 
     async def record_end(self, run: Run, report: RunReport | None = None) -> None:
-        """Record that a run has ended well."""
+        """Record that a run succeeded."""
         await self._settle(run, ENDED, Delete(self._open + run.time), report)
 
     async def record_failure(self, run: Run, not_before: float, report: RunReport | None = None) -> None:
-        """Record that a run has failed; if it is begun again, then not before a time in seconds since 1970."""
+        """Record that a run failed. ``not_before`` is the earliest retry time, in Unix seconds."""
         key = self._open + run.time
         record = {"owner": self._name, "tries": run.tries, "not_before": not_before if run.tries < TRIES_MAX else 0}
-        stays_open = self.retry and (run.tries < TRIES_MAX or report is None)  # giving up would overwrite the report
+        stays_open = self.retry and (run.tries < TRIES_MAX or report is None)  # abandoning would overwrite the report
         await self._settle(run, FAILED, Put(key, json.dumps(record)) if stays_open else Delete(key), report)
 
     async def _settle(self, run: Run, state: str, change: Operation, report: RunReport | None) -> None:
         """Store a run's outcome and release its claim.
 
-        If the store rejects that, the report is left out, and then the record: a run that succeeded must not be begun
-        again because its history cannot be written. Even a full store accepts deletions.
+        If the write is rejected, retry without the report and then without the history record: a successful run must
+        not be repeated because its history cannot be written. Even a full store accepts deletions.
         """
         what = f"job {self._job!r} at {run.time}"
         key, brief = f"{RUNS}{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
@@ -291,64 +293,64 @@ class BegunRuns:
                 if ended or any(item.text.startswith(brief) for item in ended.range(0)):  # by an earlier attempt
                     return
                 break
-            logger.warning("%s ended after its session: another process may have begun it again", what)
+            logger.warning("%s finished after its session expired: another process may have retried it", what)
         finally:
             await run.session.close()
 
     async def release(self) -> None:
-        """Give up what has begun and not ended: another process may begin it again at once."""
+        """Release all unfinished runs, so that another process can retry them immediately."""
         for run in [self._take_back(run) for run in list(self._mine)]:
             await run.session.close()
 
     def abandon(self) -> None:
-        """Give up all runs, since nobody can end them any more. May be called on any thread."""
+        """Release all runs because no caller is left to finish them. Thread-safe."""
         if self._mine and self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(lambda: self._release_soon(list(self._mine)))
 
     def _caller_ended(self, task: asyncio.Task[Any]) -> None:
-        # exception() would count as having seen the error, and asyncio would no longer report it.
+        # exception() would mark the error as retrieved, and asyncio would no longer log it.
         if task.cancelled() or task._exception is not None:
             self._release_soon([run for run, caller in self._mine.items() if caller is task])
 
     def _release_soon(self, runs: Sequence[Run]) -> None:
         for run in runs:
             if not self._take_back(run).session.lost.is_set():
-                logger.warning("job %r at %s was left without being ended: it is begun again", self._job, run.time)
+                logger.warning("job %r at %s was left unfinished and will be retried", self._job, run.time)
                 self._client._core.unfinished.adopt(asyncio.create_task(run.session.close(), name="recipes-closing"))
 
     def forget(self, name: str) -> None:
-        """Begin anew in a forked child: the runs are the parent's."""
+        """Reset in a forked child: the runs belong to the parent."""
         self._name = name
         self._mine = {}
 
 
 def parse_open_run(item: KeyValue) -> tuple[str, int]:
-    """Return who began a run, and how often it was begun."""
+    """Return the owner and attempt count of an open run."""
     try:
         record = json.loads(item.value)
         return str(record["owner"]), int(record["tries"])
     except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{item.key!r} is no record of a run: {error!r}; delete it") from error
+        raise ValueError(f"{item.key!r} is not a valid run record: {error!r}; delete it") from error
 
 
 def _not_before(item: KeyValue) -> float:
-    """Return from when on an open run may be begun again, in seconds since 1970."""
-    parse_open_run(item)  # says what is wrong with a record that is none
+    """Return the earliest retry time of an open run, in Unix seconds."""
+    parse_open_run(item)  # raises a descriptive error for an invalid record
     return float(json.loads(item.value).get("not_before", 0))
 
 
 def _is_over(caller: object) -> bool:
-    """Return whether a run has ended that ``caller`` had, given that the running task asks for the next."""
+    """Return whether the run of ``caller`` has finished, given that the current task requests the next run."""
     if caller is current_caller():
         return True
     if isinstance(caller, asyncio.Task):
-        return caller.done()  # asyncio.wait_for makes a task of its own for each call
+        return caller.done()  # asyncio.wait_for creates a new task for each call
     return isinstance(caller, threading.Thread) and not caller.is_alive()
 
 
 async def _quietly(event: Awaitable[object]) -> None:
-    """Wait for an event. A watch that fails is a reason to look as well, and looking shows why."""
+    """Wait for an event. A failed watch also triggers a read, which then reports the cause."""
     try:
         await event
     except (ClientError, StopAsyncIteration) as error:
-        logger.debug("the watch for runs without a process ended: %r", error)
+        logger.debug("the watch for orphaned runs failed: %r", error)

@@ -1,17 +1,18 @@
-"""Jobs at set times: many processes keep one timetable, and at each time one of them runs the job.
+"""Distributed cron: many processes share a schedule, and one of them runs the job at each scheduled time.
 
-Keys: ``fires/<job>/<time>``, who took it, the time in UTC; ``fires.last/<job>``, the latest time that was taken.
+Keys: ``fires/<job>/<time>`` holds the process that claimed a time (in UTC); ``fires.last/<job>`` holds the latest
+claimed time.
 
-When a time comes, each process looks who has taken it, and takes it if nobody has: a txn that creates the time's key
-and moves the latest one on, so that neither a slow clock nor a delayed request can bring an old time back. Nobody has
-to be elected, and a process that dies takes nothing but its own run with it: each time is taken at most once. With
-``retry=True`` a run whose process dies is begun again by another (:mod:`recipes.jobs.cron.active_runs`). The claims
-kept there also tell ``Cron.run`` whether a run is under way anywhere; the txn that takes a time compares them. A time
-that passes without a process is logged and recorded as missed (:mod:`recipes.jobs.cron.missed_runs`).
+At each scheduled time, every process checks whether it is claimed and claims it if not. One txn creates the time's key
+and advances the latest time, so neither a slow clock nor a delayed request can repeat an old time. There is no leader
+election, a crash loses only that process's run, and each time is claimed at most once. With ``retry=True`` another
+process retries the run of a dead process (:mod:`recipes.jobs.cron.active_runs`). Those claims also let ``Cron.run``
+detect overlapping runs: the claiming txn compares them. A time that no process claims is logged and recorded as missed
+(:mod:`recipes.jobs.cron.missed_runs`).
 
-What time it is, the servers say (:mod:`recipes.client.server_clock`). A process that went by a wrong clock may have
-taken times that have not come yet, which would stop the job for everybody until then. Times that lie ahead of the
-servers' clocks are therefore deleted: shortly before the next time is due, and whenever one is taken.
+Scheduling uses the server clock (:mod:`recipes.client.server_clock`). A process with a wrong clock may have claimed
+future times, which would block the job until then. Such claims are deleted shortly before the next time is due, and
+whenever a time is claimed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from recipes.client.session import check_ttl
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
-from recipes.jobs.cron.active_runs import SKIPPED, BegunRuns, Run
+from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Run
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
@@ -55,41 +56,42 @@ from recipes.jobs.cron.workers import delete_job, registered
 logger = logging.getLogger("recipes.cron")
 
 HISTORY_FIRES = 100
-"""Taken times that are kept for people who look."""
+"""Number of scheduled times kept in the history."""
 
 SPREAD_SECONDS = 0.05
-"""Processes ask within so long of the time, not all at once."""
+"""Maximum jitter after a scheduled time, which spreads out the processes' requests."""
 
 SLEEP_SECONDS_MAX = 60.0
-"""The clock is looked at so often at least: it may be set."""
+"""Maximum sleep between clock reads, because the clock may be adjusted."""
 
 UNIQUE_BYTES = 6
-"""Random bytes in what a process writes to a time that it takes, to recognise itself."""
+"""Random bytes in the owner name, by which a process recognises its own claims."""
 
 LATE_SECONDS_MAX = 31 * 86_400.0
 
 AHEAD_MAX = timedelta(seconds=5)
-"""A time that was taken longer than this before it came was taken by a wrong clock. Clocks that count are up to 2 s off
-the servers' time, so two of them up to 4 s apart."""
+"""A time claimed more than this in advance indicates a wrong clock. Accepted clocks are within 2 s of the server time,
+and so within 4 s of each other.
+"""
 
-LOOK_AHEAD_SECONDS = (10.0, 20.0)
-"""Within this span before a time, each process looks whether a wrong clock has taken it already."""
+PRECHECK_SECONDS = (10.0, 20.0)
+"""The window before a scheduled time in which each process checks for a premature claim."""
 
 RUNS_MAX = 100
-"""Runs that one process has under way at most, where they may overlap."""
+"""Maximum concurrent runs per process, if runs may overlap."""
 
 _Overlap: TypeAlias = Literal["skip", "wait", "allow"]
 
 
 @dataclass(frozen=True, slots=True)
 class Fire:
-    """A time at which this process has to run the job; made by :class:`Cron`.
+    """A scheduled run that this process must execute. Created by :class:`Cron`.
 
     Attributes:
         job: The job's name.
-        time: When it was due, in UTC.
-        fencing_token: A number that grows with every time that is taken.
-        tries: How often this run was begun, this time included: above 1 when it failed, or a process died in it.
+        time: The scheduled time, in UTC.
+        fencing_token: A number that increases with every run.
+        tries: The attempt number: above 1 after a failure or a crash.
     """
 
     job: str
@@ -99,23 +101,23 @@ class Fire:
     tries: int = 1
 
     def guard(self) -> Compare:
-        """Return the condition that the run is still this process's."""
+        """Return the txn condition that this process still owns the run."""
         return self._guard
 
 
 class Cron(Reader):
-    """A timetable that many processes keep together: at each time, one of them runs the job.
+    """A distributed cron job: at each scheduled time, one of the participating processes runs it.
 
     Args:
-        client: The client; jobs are below its namespace.
+        client: The client. Jobs are stored under its namespace.
         name: The job's name, without slashes.
-        schedule: A cron expression such as ``"*/15 8-18 * * mon-fri"`` or ``"@daily"``, or an interval: whole
-            seconds, or a ``timedelta``.
-        zone: Where the expression's hours are: a name such as ``"Europe/Berlin"``, or a tzinfo.
-        late: For how many seconds after its time a run may still begin, when nobody was there or free. Of several that
-            were missed only the last is made up for. The others are logged as a warning, and shown by ``kvctl cron``.
-        retry: Begin a run again that fails or whose process dies, five times at most.
-        ttl: Seconds after which the others notice that a process died.
+        schedule: A cron expression such as ``"*/15 8-18 * * mon-fri"`` or ``"@daily"``, or an interval in whole seconds
+            or as a ``timedelta``.
+        zone: The expression's time zone: a name such as ``"Europe/Berlin"``, or a tzinfo.
+        late: Grace period in seconds during which a run may still start if no process was available on time. Only the
+            latest missed run is caught up; earlier ones are logged as a warning and shown by ``kvctl cron``.
+        retry: Retry a run that fails or whose process dies, for up to five attempts.
+        ttl: Seconds until other processes detect that a process died.
 
     ::
 
@@ -124,9 +126,9 @@ class Cron(Reader):
 
         await Cron(kv, "report", "0 3 * * mon-fri", retry=True).run(report)
 
-    It is also an async iterator of the times that fall to this process. A run has then ended when the loop goes on to
-    the next time, when ``async with`` is left without an exception, or with :meth:`done`. Put ``async with`` around the
-    loop, since an iterator cannot see that the loop's body failed.
+    A ``Cron`` is also an async iterator of the runs that this process claims. A run finishes when the loop advances,
+    when ``async with`` exits without an exception, or on :meth:`done`. Wrap the loop in ``async with``, because an
+    iterator cannot detect that the loop body failed.
     """
 
     def __init__(
@@ -151,13 +153,13 @@ class Cron(Reader):
         else:
             self._schedule = Every(schedule)
         self._late = timedelta(seconds=duration("late", late, most=LATE_SECONDS_MAX))
-        self._considered = self._looked_ahead = NEVER
+        self._considered = self._prechecked = NEVER
         self._writing = ""
         self._prefix = f"{RUNS}{name}/"
         self._last = f"{LAST_RUN}{name}"
         self._name = _unique_name()
         self._ttl = check_ttl(ttl)
-        self._runs = BegunRuns(client, name, self._name, self._ttl, retry=retry)
+        self._runs = ActiveRuns(client, name, self._name, self._ttl, retry=retry)
         self._missed = MissedRuns(client, name, self._schedule, HISTORY_FIRES)
         self._loops = Stoppable()
         self._is_iterated = False
@@ -166,7 +168,7 @@ class Cron(Reader):
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Take part as a process of its own in a forked child, which otherwise takes the parent's runs for its own."""
+        """Take a new identity in a forked child, so that it does not mistake the parent's runs for its own."""
         self._name = _unique_name()
         self._runs.forget(self._name)
         closed = self._closed.is_set()
@@ -175,7 +177,7 @@ class Cron(Reader):
             self._closed.set()
 
     def next_time(self) -> datetime:
-        """Return when the job is due next, in UTC, whoever takes it."""
+        """Return the next scheduled time in UTC, regardless of which process will run it."""
         return self._next_after(_moment(self._clock.estimate()))
 
     def _next_after(self, moment: datetime) -> datetime:
@@ -190,26 +192,26 @@ class Cron(Reader):
         retry_delay: float | timedelta = 5.0,
         drain: float | timedelta = 30.0,
     ) -> None:
-        """Run ``handler(fire)`` at each time that falls to this process, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(fire)`` for each time this process claims, until :meth:`stop`, cancellation or Ctrl-C.
 
-        A run whose handler raises is logged with its traceback and recorded as failed; with ``retry`` it is begun
-        again, here or elsewhere. Servers that are away are waited for.
+        If the handler raises, the traceback is logged and the run is recorded as failed. With ``retry``, any process
+        may then retry it. Requests are retried while the cluster is unreachable.
 
         Args:
-            handler: Does one run, which has ended when it returns.
-            overlap: What becomes of a time while an earlier run is under way, on whichever machine. ``"skip"``: it is
-                left out, with a warning. ``"wait"``: it is begun when that run ends, unless ``late`` seconds have
-                passed or the next time has come. ``"allow"``: it is begun all the same.
-            timeout: Seconds after which a run has failed, and no longer counts as under way; no limit when None. A
-                handler that blocks cannot be ended: put ``fire.guard()`` into what it writes.
-            retry_delay: Seconds before a failed run is begun again; four times as long after each further failure.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
+            handler: Executes one run. The run finishes when the handler returns.
+            overlap: What to do if an earlier run is still active in any process. ``"skip"`` skips the new run with a
+                warning. ``"wait"`` starts it when the earlier run finishes, unless ``late`` seconds have passed or the
+                next run is due. ``"allow"`` starts it anyway.
+            timeout: Seconds after which a run fails and no longer counts as active. Defaults to no limit. A blocking
+                handler cannot be interrupted, so guard its writes with ``fire.guard()``.
+            retry_delay: Seconds before the first retry. The delay quadruples after each further failure.
+            drain: Seconds to wait for running handlers on shutdown.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
         """
         if overlap not in get_args(_Overlap):
-            raise ValueError(f'overlap={overlap!r}: give "skip", "wait" or "allow"')
+            raise ValueError(f'overlap={overlap!r}: expected "skip", "wait" or "allow"')
         work = Handler(handler, timeout)
         delay = duration("retry_delay", retry_delay, zero=True)
         await self._loops.run(self._serve(lambda held: work(self._fire(held.run)), overlap, delay, drain))
@@ -221,9 +223,9 @@ class Cron(Reader):
             await handle(self._held_runs(overlap, delay), handler, concurrency=RUNS_MAX, drain=drain)
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it begins no more runs, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.
 
-        If there is none, the next one returns at once. May be called by a signal's handler.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         self._loops.stop()
 
@@ -243,26 +245,26 @@ class Cron(Reader):
                 yield HeldRun(self.name, self._runs, run, retry_at)
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Fire:
-        """Wait for a time that falls to this process.
+        """Wait until this process claims a scheduled time, and return the run.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopAsyncIteration: it was closed.
-            ClientError: the servers refused.
+            TimeoutError: no run was claimed within the timeout.
+            StopAsyncIteration: the ``Cron`` was closed.
+            ClientError: the server rejected a request.
         """
-        async with TimeLimit(timeout, lambda time: f"job {self.name!r}: no time fell to this process in {time}"):
+        async with TimeLimit(timeout, lambda time: f"job {self.name!r}: this process claimed no run in {time}"):
             return await self._next_for_caller()
 
     async def done(self) -> None:
-        """Say that the run which the caller got has ended; with ``retry``, nobody begins it again then."""
+        """Mark the caller's current run as finished, so that it is not retried."""
         await self._runs.end()
 
     async def __anext__(self) -> Fire:
         if not self._is_iterated:
-            # A loop over a timetable without a name drops it when the body raises: that is all there is to notice.
+            # If the loop body raises, the only signal is that an unnamed Cron is garbage-collected.
             self._is_iterated = True
             weakref.finalize(self, self._runs.abandon).atexit = False
         return await self._next_for_caller()
@@ -278,17 +280,17 @@ class Cron(Reader):
         return self._fire(taken)
 
     async def _next(self, overlap: _Overlap | None) -> Run | Fire | None:
-        """Wait for what falls to this process; return None when it is closed.
+        """Wait until this process claims a run. Return None if closed.
 
         Args:
-            overlap: The rule for a run with a claim; None for a bare time, of which nobody keeps track.
+            overlap: The overlap policy for a leased run, or None for an untracked run.
         """
         while not self._closed.is_set():
             current = await self._now()
             if self._clock.awaits_servers:
                 await self._reach_servers()
                 continue
-            async with self._taking:  # tasks that read the same timetable must not both get a time
+            async with self._taking:  # two tasks that share this object must not get the same time
                 due = self._due(current)
                 if due is None:
                     taken: Run | Fire | None = await self._take_over(overlap)
@@ -310,7 +312,7 @@ class Cron(Reader):
         return _moment(await self._clock.time())
 
     async def _reach_servers(self) -> None:
-        """Wait for the servers, or until closed: no time is chosen by this machine's clock just as they come back."""
+        """Wait until the cluster is reachable or the job is closed, so that the local clock never picks a time."""
         retry = Retry(logger, f"job {self.name!r}", stop=self._closed)
         while not self._closed.is_set():
             try:
@@ -322,20 +324,20 @@ class Cron(Reader):
                 return
 
     def _due(self, current: datetime) -> datetime | None:
-        """Return the latest time that has come, is not too long ago and was not considered yet."""
+        """Return the latest time that is due, within ``late``, and not yet considered."""
         if self._considered > current + AHEAD_MAX:
-            self._considered = NEVER  # that was by a wrong clock, which has been set right
+            self._considered = NEVER  # set by a wrong clock that has since been corrected
         if self._missed.checked > current + AHEAD_MAX:
             self._missed.checked = NEVER
         due = self._schedule.latest(max(self._considered, current - self._late), current)
         return None if due is None else due.astimezone(UTC)
 
     async def _report_missed(self, current: datetime) -> None:
-        """Report the times that are too late to begin."""
+        """Report the runs whose grace period has passed."""
         try:
             await self._missed.report(current - self._late, record=self._clock.is_told)
         except ClientError as error:
-            self._postpone(error, "looking for missed runs")
+            self._postpone(error, "checking for missed runs")
 
     def _postpone(self, error: ClientError, what: str) -> None:
         """Log a transient error of a step that is repeated at the next wake-up; raise a permanent one."""
@@ -346,16 +348,16 @@ class Cron(Reader):
     # waiting
 
     async def _wait(self, current: datetime) -> None:
-        """Wait until the next time after ``current``, or until there is something to look at before."""
+        """Sleep until the next scheduled time after ``current``, or until an earlier check is due."""
         due = self._next_after(current)
-        current = await self._now()  # servers that are away may have taken some seconds
+        current = await self._now()  # an unreachable cluster may have cost several seconds
         left = max(0.0, (due - current).total_seconds())
-        if left > AHEAD_MAX.total_seconds() and due != self._looked_ahead:
-            if left <= LOOK_AHEAD_SECONDS[1]:
-                self._looked_ahead = due
-                await self._free_future(current)
+        if left > AHEAD_MAX.total_seconds() and due != self._prechecked:
+            if left <= PRECHECK_SECONDS[1]:
+                self._prechecked = due
+                await self._delete_future_claims(current)
                 return
-            left -= random.uniform(*LOOK_AHEAD_SECONDS)
+            left -= random.uniform(*PRECHECK_SECONDS)
         left = min(left + random.random() * SPREAD_SECONDS, SLEEP_SECONDS_MAX)
         if not self._runs.watchable:
             await self._pause(left)
@@ -369,10 +371,10 @@ class Cron(Reader):
         except TimeoutError:
             pass
 
-    # taking
+    # claiming
 
     async def _take(self, due: datetime, overlap: _Overlap | None) -> Run | Fire | None:
-        """Take a time, unless somebody has taken it or a later one. Outages are waited out while it is not too late."""
+        """Claim a time, unless it or a later one is already claimed. Retries outages within the grace period."""
         text = time_text(due)
         retry = Retry(logger, f"job {self.name!r} at {text}", stop=self._closed)
         alone = overlap in ("skip", "wait")
@@ -392,8 +394,8 @@ class Cron(Reader):
                 )
                 taken, last = seen.range(0).first, seen.range(1).first
                 if last is not None and self._is_future(last.text, current):
-                    await self._free_future(current)
-                    await retry.backoff()  # a full store may have refused that
+                    await self._delete_future_claims(current)
+                    await retry.backoff()  # a full store may have rejected the deletion
                     continue
                 if taken is not None and is_missed(taken) and (last is None or last.text < text):
                     await self._client.txn(
@@ -401,7 +403,7 @@ class Cron(Reader):
                     )
                     has_waited = in_vain  # then it was skipped, not missed
                     continue
-                # An earlier attempt may have taken it, whose answer was lost, or whose caller was cancelled.
+                # An earlier attempt may have claimed it, and then lost the response or been cancelled.
                 if taken is not None and (taken.text, self._writing) == (self._name, text) and not self._runs.retry:
                     if overlap is None:
                         self._writing = ""
@@ -418,7 +420,7 @@ class Cron(Reader):
                     await self._runs.wait_for_end(seen.revision, seconds, self._closed)
                     if self._closed.is_set():
                         return None
-                    # What failed goes first: where every time has to wait, it would never get its turn.
+                    # Retries go first; otherwise they would starve when every run has to wait.
                     if (again := await self._take_over(overlap)) is not None:
                         return again
                     has_waited = True
@@ -432,11 +434,13 @@ class Cron(Reader):
                 await retry.after(error)
                 if self._closed.is_set():
                     return None
-        logger.warning("job %r at %s was not begun: the servers could not be asked in time", self.name, text)
+        logger.warning(
+            "job %r at %s was not started: the cluster was unreachable until the grace period ended", self.name, text
+        )
         return None
 
     def _record(self, text: str, record: str, seen: TxnResult) -> tuple[list[Compare], list[Operation]]:
-        """Return the txn that records a time as taken, unless another process was faster since :meth:`_take` looked."""
+        """Return the txn that claims a time, unless another process has written since :meth:`_take` read."""
         key, history = self._prefix + text, seen.range(2)
         taken, last = seen.range(0).first, seen.range(1).first
         when = [
@@ -452,7 +456,7 @@ class Cron(Reader):
         when, then = self._record(text, f"{self._name} {SKIPPED}", seen)
         if not await self._client.txn(when=when, then=then):
             return False
-        logger.warning("job %r at %s is skipped: an earlier run is still under way", self.name, text)
+        logger.warning("job %r at %s is skipped: an earlier run is still in progress", self.name, text)
         return True
 
     async def _begin(self, due: datetime, seen: TxnResult, overlap: _Overlap | None) -> Run | Fire | None:
@@ -471,15 +475,15 @@ class Cron(Reader):
         return begun
 
     def _is_wanted(self, due: datetime) -> bool:
-        """Return whether a time may still be begun."""
+        """Return whether the run for ``due`` may still start."""
         return not self._closed.is_set() and _moment(self._clock.estimate()) - due <= self._late
 
     async def _take_over(self, overlap: _Overlap | None) -> Run | None:
-        """Begin a run again that failed or whose process died, if there is one."""
+        """Retry a run that failed or whose process died, if there is one."""
         try:
             return await self._runs.take_over(self._clock.estimate(), alone=overlap != "allow")
         except ClientError as error:
-            self._postpone(error, "looking for runs without a process")
+            self._postpone(error, "checking for orphaned runs")
             return None
 
     def _fire(self, run: Run) -> Fire:
@@ -489,14 +493,14 @@ class Cron(Reader):
     def _bare_fire(self, due: datetime, revision: int) -> Fire:
         return Fire(self.name, due, revision, fence(self._client, self._prefix + time_text(due), revision))
 
-    # times taken by wrong clocks
+    # premature claims by wrong clocks
 
     def _is_future(self, text: str, current: datetime) -> bool:
-        """Return whether a time was taken that has not come yet, as far as the servers have said what time it is."""
+        """Return whether a claimed time is in the future. Always False while the server time is unknown."""
         return self._clock.is_told and text > time_text(current + AHEAD_MAX)
 
-    async def _free_future(self, current: datetime) -> None:
-        """Delete the times that were taken before they came, so that they are taken when they come."""
+    async def _delete_future_claims(self, current: datetime) -> None:
+        """Delete claims on future times, so that those runs happen on schedule."""
         ahead = self._prefix + time_text(current + AHEAD_MAX)
         try:
             seen = await self._client.txn(
@@ -516,32 +520,32 @@ class Cron(Reader):
                 ],
             )
         except ClientError as error:
-            self._postpone(error, "looking for times taken too early")
+            self._postpone(error, "checking for premature claims")
             return
         if freed:
             logger.warning(
-                "job %r: %s was taken before it came, by a process whose clock is ahead; it is free again",
+                "job %r: %s was claimed early by a process whose clock is ahead; the claim was deleted",
                 self.name,
                 last.text,
             )
 
-    # the rest
+    # administration and lifecycle
 
     async def history(self, *, timeout: float | timedelta | None = None) -> list[tuple[datetime, str]]:
-        """Return the last times that were taken, the newest first, each with who took it."""
+        """Return the recently claimed times and their owners, newest first."""
         records = await self._client.range(self._prefix, prefix=True, descending=True, timeout=timeout)
         taken = (item for item in records if not is_missed(item))
         return [(datetime.fromisoformat(item.key.rpartition("/")[2]), item.text.partition(" ")[0]) for item in taken]
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the job's history, claims and pending retries, atomically; return the number of keys removed.
+        """Atomically delete the job's history, claims and pending retries. Return the number of keys removed.
 
-        A process that starts afterwards runs the latest time again if it is within ``late``.
+        A process that starts afterwards repeats the latest run if it is within ``late``.
 
         Args:
-            force: Delete it even if a process is in :meth:`run`, or has a run with a claim. Processes keep running, but
-                lose their current runs. Loops that only wait for the next time are not noticed.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if a process is in :meth:`run` or holds a claim. Processes keep running, but lose their
+                current runs. Loops that are only waiting for the next time are not detected.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: processes are running; nothing was deleted.
@@ -549,7 +553,7 @@ class Cron(Reader):
         return await delete_job(self._client, self.name, force=force, timeout=timeout)
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Stop scheduling and end any pending iteration. Idempotent."""
         self._closed.set()
 
     async def __aexit__(

@@ -1,4 +1,4 @@
-"""A run of a timetable as a job that ``Cron.run`` handles: its outcome is recorded when its ``async with`` is left."""
+"""Adapts a cron run to the handler runner: the outcome is recorded when ``async with`` exits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import TracebackType
 
 from recipes.client.cancellation import closing
-from recipes.jobs.cron.active_runs import BegunRuns, Run
+from recipes.jobs.cron.active_runs import ActiveRuns, Run
 from recipes.jobs.cron.run_report import RunReport
 from recipes.jobs.queue.job import Claim
 from recipes.locks.fencing import Held
@@ -14,19 +14,19 @@ from recipes.locks.lock_loss import Body
 
 
 class HeldRun(Held):
-    """A run that a handler works on; the body is cancelled when the run's session is lost.
+    """A run that a handler is executing. The body is cancelled if the run's session is lost.
 
     Args:
         job: The job's name.
-        runs: The job's runs.
-        run: This one.
-        retry_at: Given how often a run that fails now was begun, returns when it may be begun again.
+        runs: The job's active runs.
+        run: The run to execute.
+        retry_at: Maps the attempt number of a failed run to its earliest retry time.
 
     Attributes:
-        report: Set by a handler that ran a program; it then decides whether the run failed.
+        report: Set by a handler that ran a program. If set, it determines whether the run failed.
     """
 
-    def __init__(self, job: str, runs: BegunRuns, run: Run, retry_at: Callable[[int], float]) -> None:
+    def __init__(self, job: str, runs: ActiveRuns, run: Run, retry_at: Callable[[int], float]) -> None:
         super().__init__(
             Claim(run.session.client, run.claim, run.token), run.session, what=f"job {job!r} at {run.time}"
         )
@@ -48,7 +48,7 @@ class HeldRun(Held):
             failed = error is not None if self.report is None else self.report.failed
             if not failed:
                 ending = self._runs.record_end(self.run, self.report)
-            else:  # a run that was only cancelled is begun again at once
+            else:  # a cancelled run is retried immediately
                 not_before = self._retry_at(self.run.tries) if isinstance(error, Exception | None) else 0
                 ending = self._runs.record_failure(self.run, not_before, self.report)
             await closing(self.session.client, ending)

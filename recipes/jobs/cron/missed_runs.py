@@ -1,7 +1,7 @@
-"""Reporting scheduled runs that no process started.
+"""Reports scheduled runs that no process started.
 
-A missed time gets a record at ``fires/<job>/<time>``, but does not count as taken: ``fires.last/<job>`` stays, so a
-process with a larger ``late`` can still catch up on it.
+A missed time gets a record at ``fires/<job>/<time>`` but does not count as claimed: ``fires.last/<job>`` is unchanged,
+so a process with a larger ``late`` can still catch up on it.
 """
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ MISSED = "missed"
 """The state in the record of a missed time."""
 
 RECORDS_MAX = 10
-"""Missed times in a row that get a record, the latest ones: a long outage must not push out the whole history."""
+"""Only this many of the latest consecutive misses are recorded, so that a long outage does not evict the history."""
 
 
 def is_missed(record: KeyValue) -> bool:
-    """Return whether the record of a time says that it was missed."""
+    """Return whether a history record marks a missed run."""
     return record.text == _RECORD
 
 
-_RECORD = f"- - {MISSED}"  # as other records: process, its random id, state
+_RECORD = f"- - {MISSED}"  # same format as other records: process, random id, state
 
 
 class MissedRuns:
-    """Finds the times of one job that have passed without a record.
+    """Finds the scheduled times of a job that passed without a record.
 
     Args:
         client: The client.
         job: The job's name.
-        schedule: Its schedule.
-        history: How many records the job keeps.
+        schedule: The job's schedule.
+        history: The number of records that the job keeps.
 
     Attributes:
-        checked: All times up to this one are known to be taken or reported.
+        checked: All times up to this one are known to be claimed or reported.
     """
 
     def __init__(self, client: Client, job: str, schedule: Schedule, history: int) -> None:
@@ -58,11 +58,11 @@ class MissedRuns:
         self._last = f"{LAST_RUN}{job}"
 
     async def report(self, until: datetime, *, record: bool) -> None:
-        """Warn of the times up to ``until`` that were missed. Sends no request unless one may have been.
+        """Log a warning for runs missed up to ``until``. Sends no request unless a run may have been missed.
 
         Args:
             until: The latest time that this process will no longer start.
-            record: Also store them; only when the time comes from the servers, since a wrong clock invents them.
+            record: Also store the misses. Use only with the server time: a wrong clock would report false misses.
 
         Raises:
             ClientError: the records could not be read, or the cluster is unreachable.
@@ -106,7 +106,7 @@ class MissedRuns:
             logger.info("job %r: the missed runs are not recorded: %s", self._job, error)
 
     def _times(self, after: datetime, until: datetime, limit: int) -> list[str]:
-        """Return the last scheduled times after ``after`` and up to ``until``, the newest first."""
+        """Return the last ``limit`` scheduled times in ``(after, until]``, newest first."""
         times: list[str] = []
         while len(times) < limit and (time := self._schedule.latest(after, until)) is not None:
             times.append(time_text(time))

@@ -1,4 +1,4 @@
-"""A timetable whose runs are programs, for ``kvctl cron run``."""
+"""A cron job that runs external programs, for ``kvctl cron run``."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from recipes.jobs.cron.workers import registered
 
 
 class ProgramCron(Cron):
-    """A ``Cron`` whose handler gets the claim itself, since a program must not outlive it, and leaves a report there.
+    """A ``Cron`` whose handler receives the claim, to stop the program if the claim is lost and to attach a report.
 
-    Without ``retry``, a run whose process died is recorded as given up by the next process that looks.
+    Without ``retry``, the next process to notice a crashed run records it as abandoned.
     """
 
     async def run_programs(
         self, handler: Callable[[HeldRun], Awaitable[None]], *, overlap: _Overlap, retry_delay: float, drain: float
     ) -> None:
-        """Do as :meth:`run` does, until cancelled. After :meth:`close`, runs in progress finish without a deadline."""
-        self._runs.notices_deaths = True
+        """Like :meth:`run`, until cancelled. After :meth:`close`, active runs finish without a deadline."""
+        self._runs.detects_crashes = True
         running: set[asyncio.Task[object]] = set()
 
         async def tracked(held: HeldRun) -> None:
@@ -43,5 +43,5 @@ class ProgramCron(Cron):
             await handle(held_runs(), tracked, concurrency=RUNS_MAX, drain=drain)
 
     def time_text(self) -> str:
-        """Return the servers' time, written as the times of runs are."""
+        """Return the server time in the format of run keys."""
         return time_text(_moment(self._clock.estimate()))

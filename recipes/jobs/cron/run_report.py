@@ -1,4 +1,4 @@
-"""How the program of a run ended: JSON at the end of the time's record, which readers that do not know it pass over."""
+"""The outcome of a run's program: JSON at the end of the history record, which older readers ignore."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 
 class RunReport(NamedTuple):
-    """What is kept of a program's run.
+    """The stored outcome of a program.
 
     Attributes:
-        began: When it really began, in UTC by the servers' clocks.
-        exit_code: As a shell reports it.
-        output: The end of its output and error output.
-        interrupted: Whether it was told to end, so that even the code 0 is no success.
+        began: The actual start time, in UTC on the server clock.
+        exit_code: The exit code, as a shell reports it.
+        output: The tail of stdout and stderr.
+        interrupted: Whether the program was asked to stop. If so, the run failed even with exit code 0.
     """
 
     began: str
@@ -23,16 +23,16 @@ class RunReport(NamedTuple):
 
     @property
     def failed(self) -> bool:
-        """Whether the work does not count as done."""
+        """Whether the run failed."""
         return self.interrupted or self.exit_code != 0
 
     def encode(self) -> str:
-        """Return it as one line."""
+        """Return the report as one line of JSON."""
         return json.dumps(self._asdict(), ensure_ascii=False)
 
     @classmethod
     def decode(cls, text: str) -> RunReport | None:
-        """Return the report in a text; None if it has none, as after a handler in Python."""
+        """Parse a report. Return None if the text has none, as for a Python handler."""
         try:
             found = json.loads(text)
             return cls(str(found["began"]), int(found["exit_code"]), str(found["output"]), bool(found["interrupted"]))

@@ -1,11 +1,11 @@
-"""When something is to happen again and again: cron expressions and intervals, as pure functions of time.
+"""Cron expressions and fixed intervals, as pure functions of time.
 
-An expression has five fields, ``minute hour day month weekday``, each a list of numbers, ranges and steps
-(``*/15``, ``8-18/2``, ``mon-fri``), or is one of ``@hourly``, ``@daily`` or ``@midnight``, ``@weekly``, ``@monthly``,
-``@yearly`` or ``@annually``. When both day and weekday are given, either will do, as cron has it.
+An expression has five fields, ``minute hour day month weekday``, each a list of numbers, ranges and steps (``*/15``,
+``8-18/2``, ``mon-fri``), or is one of ``@hourly``, ``@daily`` or ``@midnight``, ``@weekly``, ``@monthly``, ``@yearly``
+or ``@annually``. If both day and weekday are restricted, either may match, as in cron.
 
-Where clocks are put forward, what falls into the missing hour happens as much later; where they are put back, it
-happens once, except for expressions that leave the hour open, which go on as the time does.
+Daylight saving time: a time in a skipped hour is shifted forward by the gap. A time in a repeated hour fires once,
+unless the expression matches every hour, in which case it fires in both.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Protocol
 from recipes._base.arguments import whole_seconds
 
 DAYS_AHEAD_MAX = 40 * 366
-"""How far the next time is looked for: 29 February may be 8 years away, and 40 until it is a Sunday too."""
+"""Search limit for the next time: 29 February may be 8 years away, or 40 if it must also be a Sunday."""
 
 INTERVAL_SECONDS_MAX = 366 * 86_400
 
@@ -37,35 +37,35 @@ _ALIASES = {
 _MONTHS = ("", "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 
-_ROUNDS = {
+_CYCLES = {
     "minute": (60, "hour", "minutes"),
     "hour": (24, "day", "hours"),
     "day": (31, "month", "days"),
     "month": (12, "year", "months"),
     "weekday": (7, "week", "days"),
 }
-"""By field: after how many steps it begins anew, what that span is called, and what it counts."""
+"""For each field: the length of its cycle, the name of the cycle, and its unit."""
 
 
 def time_text(moment: datetime) -> str:
-    """Return a time as keys have it: in UTC, so that it sorts as text."""
+    """Format a time for use in keys: in UTC, so that it sorts lexicographically."""
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 class Schedule(Protocol):
-    """Times in order."""
+    """An ordered sequence of times."""
 
     def next(self, after: datetime) -> datetime:
-        """Return the first time after ``after``; both know their zone."""
+        """Return the first time after ``after``. Both are timezone-aware."""
         ...
 
     def latest(self, after: datetime, until: datetime) -> datetime | None:
-        """Return the last time after ``after`` and no later than ``until``, None when there is none."""
+        """Return the last time in ``(after, until]``, or None if there is none."""
         ...
 
 
 class Every:
-    """Every so many seconds, counted from 1970, so that all processes have the same times.
+    """A fixed interval, aligned to the Unix epoch so that all processes agree on the times.
 
     >>> Every(3600).next(datetime(2026, 1, 1, 12, 30, tzinfo=UTC)).isoformat()
     '2026-01-01T13:00:00+00:00'
@@ -80,38 +80,38 @@ class Every:
         return datetime.fromtimestamp((passed + 1) * self._seconds, UTC)
 
     def latest(self, after: datetime, until: datetime) -> datetime | None:
-        """Return the last time after ``after`` and no later than ``until``, None when there is none."""
+        """Return the last time in ``(after, until]``, or None if there is none."""
         found = datetime.fromtimestamp(int(until.timestamp() // self._seconds) * self._seconds, UTC)
         return found if found > after else None
 
 
 class CronExpression:
-    """The times of a cron expression.
+    """A schedule defined by a cron expression.
 
     Args:
-        expression: Five fields, or a word with ``@``.
-        zone: Where its hours are.
+        expression: Five fields, or an alias such as ``@daily``.
+        zone: The time zone in which the expression is evaluated.
 
     Attributes:
-        surprises: Where it does not do what it seems to say, each with how to say that.
+        surprises: Warnings about misleading fields, each with a suggested fix.
 
     Raises:
-        ValueError: it cannot be read, or never comes.
+        ValueError: the expression is invalid or never matches.
 
     >>> weekdays = CronExpression("30 9 * * mon-fri", UTC)
     >>> weekdays.next(datetime(2026, 1, 2, 12, tzinfo=UTC)).isoformat()     # a Friday
     '2026-01-05T09:30:00+00:00'
     >>> CronExpression("0 0 30 feb *", UTC)
     Traceback (most recent call last):
-    ValueError: cron expression '0 0 30 feb *': such a day never comes
+    ValueError: cron expression '0 0 30 feb *': never matches any date
     """
 
     def __init__(self, expression: str, zone: tzinfo = UTC) -> None:
         fields = _ALIASES.get(expression.strip(), expression).split()
         if len(fields) != 5:
             raise ValueError(
-                f"cron expression {expression!r}: give five fields, minute hour day month weekday, or one of "
-                f"{', '.join(_ALIASES)}"
+                f"cron expression {expression!r}: expected five fields, minute hour day month weekday, or one "
+                f"of {', '.join(_ALIASES)}"
             )
         self._expression = expression
         self._zone = zone
@@ -151,14 +151,14 @@ class CronExpression:
             if not least <= first <= last <= most or step < 1:
                 raise ValueError(f"cron expression {self._expression!r}: {name} {part!r} is not within {least}-{most}")
             found.update(range(first, last + 1, step))
-            length, span, unit = _ROUNDS[name]
+            length, span, unit = _CYCLES[name]
             if step > length:
-                advice = f"give timedelta({unit}={step}) as the schedule"
+                advice = f"pass timedelta({unit}={step}) as the schedule"
                 if name == "month" or timedelta(**{unit: 1}).total_seconds() * step > INTERVAL_SECONDS_MAX:
-                    advice = "let the job look at fire.time and leave out the times between"
+                    advice = "check fire.time in the handler and skip the other runs"
                 self.surprises.append(
-                    f"cron expression {self._expression!r}: {part!r} means once every {span}, at {name} {first}, since "
-                    f"steps begin anew each {span}; for every {step} {unit}, {advice}"
+                    f"cron expression {self._expression!r}: {part!r} means once every {span}, at {name} "
+                    f"{first}, since steps restart each {span}; for every {step} {unit}, {advice}"
                 )
         return found
 
@@ -172,10 +172,10 @@ class CronExpression:
                 if place < len(times):
                     return times[place]
             day += timedelta(days=1)
-        raise ValueError(f"cron expression {self._expression!r}: such a day never comes")
+        raise ValueError(f"cron expression {self._expression!r}: never matches any date")
 
     def latest(self, after: datetime, until: datetime) -> datetime | None:
-        """Return the last time after ``after`` and no later than ``until``, None when there is none."""
+        """Return the last time in ``(after, until]``, or None if there is none."""
         first = after.astimezone(self._zone).date() - timedelta(days=1)
         day = until.astimezone(self._zone).date()
         while day >= first:

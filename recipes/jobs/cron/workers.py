@@ -1,4 +1,4 @@
-"""Which processes schedule a job, and deleting a job once none does.
+"""Registers the processes that schedule a job, and deletes jobs that have none.
 
 Keys: ``fires.workers/<job>/<process>``, leased, while a process is in ``Cron.run``. Scheduling does not depend on them.
 """
@@ -25,7 +25,7 @@ logger = logging.getLogger("recipes.cron.workers")
 
 @asynccontextmanager
 async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
-    """List this process as a worker of a job during the body, which never waits for that."""
+    """Register this process as a worker of a job for the duration of the body, in the background."""
     task = asyncio.create_task(_stay_registered(client, job, ttl), name="recipes-cron-worker")
     try:
         yield
@@ -47,7 +47,7 @@ async def _stay_registered(client: Client, job: str, ttl: int) -> None:
     try:
         while True:
             await retry.call(register)
-    except ClientError as error:  # a role that an earlier release granted lacks the prefix
+    except ClientError as error:  # roles granted by earlier releases lack this prefix
         logger.info("job %r: this process is not listed as a worker: %s", job, error)
     except RuntimeError:
         if not client._core.channel.closed:
@@ -55,7 +55,7 @@ async def _stay_registered(client: Client, job: str, ttl: int) -> None:
 
 
 async def delete_job(client: Client, job: str, *, force: bool, timeout: float | timedelta | None = None) -> int:
-    """Delete everything that is stored of a job; see :meth:`recipes.jobs.cron.cron.Cron.delete`."""
+    """Delete all keys of a job; see :meth:`recipes.jobs.cron.cron.Cron.delete`."""
     job = plain_name("job", job)
     claims, workers = f"{RUN_CLAIMS}{job}/", f"{CRON_WORKERS}{job}/"
     prefixes = (f"{RUNS}{job}/", f"{OPEN_RUNS}{job}/", claims, workers)

@@ -1,14 +1,14 @@
-"""Work that is to be done once, however many processes want to do it: a migration, a first setup.
+"""Runs an operation once across all processes, such as a migration or an initial setup.
 
-Keys, below ``once/<name>/``: ``record``, JSON that says who began the work, how far it came and with what result;
-``lock/..``, the lock under which the work is done (:mod:`recipes.locks.lock`).
+Keys, under ``once/<name>/``: ``record`` holds JSON with the operation's owner, state and result; ``lock/..`` is the
+lock held while the operation runs (:mod:`recipes.locks.lock`).
 
-The record is written before the work begins. So when the process dies half-way no other process begins the work a
-second time by itself: the others are told (:class:`~recipes.errors.UnfinishedError`), and somebody decides. Work that
-may be begun again says ``retry=True``; what such work writes belongs under the lock's guard. ::
+The record is written before the operation starts. If the process dies midway, no other process reruns the operation
+automatically: they get :class:`~recipes.errors.UnfinishedError`, and an operator decides. Use ``retry=True`` for an
+operation that is safe to rerun, and guard its writes with the lock. ::
 
-    no record --(begin)--> begun --(body ends)--> done --(keep= seconds, or reset)--> no record
-                           begun --(exception, death)--> unfinished --(retry=True, or reset)--> begun again
+    no record --(start)--> begun --(body exits)--> done --(keep= seconds, or reset)--> no record
+                           begun --(exception, crash)--> unfinished --(retry=True, or reset)--> begun
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ STATES = ("begun", "failed", "done")
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What is known of the work.
+    """The stored state of the operation.
 
     Attributes:
         state: ``begun``, ``failed`` or ``done``.
-        owner: Who began it.
-        attempt: Unique for each beginning.
-        text: The result, or what went wrong.
-        mod_revision: That of the record's key, 0 when there is none.
+        owner: The process that started the operation.
+        attempt: A unique id of the attempt.
+        text: The result or the error.
+        mod_revision: The mod revision of the record's key, or 0 if it does not exist.
     """
 
     state: str = ""
@@ -73,29 +73,29 @@ class Record:
             record = json.loads(item.value)
             texts = [str(record[name]) for name in ("state", "owner", "attempt", "text")]
         except (ValueError, KeyError, TypeError) as error:
-            raise ValueError(f"{item.key!r} is no record of Once: {error!r}; delete it to begin anew") from error
+            raise ValueError(f"{item.key!r} is not a valid Once record: {error!r}; delete it to start over") from error
         if texts[0] not in STATES:
-            raise ValueError(f"{item.key!r} has the state {texts[0]!r}, which is none of {', '.join(STATES)}")
+            raise ValueError(f"{item.key!r} has the state {texts[0]!r}; expected one of {', '.join(STATES)}")
         return cls(texts[0], texts[1], texts[2], texts[3], item.mod_revision)
 
 
 class NotBegunError(Exception):
-    """Raised by a body that has done nothing of the work, so that the record is put back as it was."""
+    """Raised by a body that has done no work yet, to restore the previous record."""
 
 
 class Once:
-    """Work that one process does, once; the others wait for it and get its result.
+    """Runs an operation in exactly one process. The other processes wait for it and get its result.
 
     Args:
         client: The client.
-        name: The work's name, without slashes.
-        ttl: Seconds after which the others notice that the process that does the work died.
-        retry: Begin the work again when it failed or its process died.
-        timeout: Seconds that ``async with`` waits for another process to finish; for ever when None.
-        keep: Seconds, at least, that the work counts as done; afterwards it may be done once more. For ever when None.
+        name: The operation's name, without slashes.
+        ttl: Seconds until other processes detect that the process running the operation died.
+        retry: Rerun the operation if it failed or its process died.
+        timeout: Seconds that ``async with`` waits for another process to finish. Defaults to no limit.
+        keep: Minimum seconds for which the operation counts as done; afterwards it may run again. Defaults to forever.
 
     Attributes:
-        mine: Whether this process is the one that does the work; valid within the body.
+        mine: Whether this process must run the operation. Valid inside the body.
 
     ::
 
@@ -128,30 +128,31 @@ class Once:
 
     @property
     def held(self) -> HeldLock | None:
-        """The lock under which the work is done, with its ``guard()``; None when another process did it."""
+        """The lock held while the operation runs, which provides ``guard()``. None if another process ran the
+        operation."""
         return self._lock.held
 
     @property
     def result(self) -> str:
-        """The result that the process which did the work has set."""
+        """The result set by the process that ran the operation."""
         return self._record.text
 
     def set_result(self, result: str) -> None:
-        """Set the result that the others get; it is stored when the body ends.
+        """Set the result for the other processes. It is stored when the body exits.
 
         Raises:
-            RuntimeError: another process does the work.
+            RuntimeError: another process ran the operation.
         """
         if not self.mine:
-            raise RuntimeError(f"{self.name!r} was done by another process: look at once.mine first")
+            raise RuntimeError(f"{self.name!r} was done by another process: check once.mine first")
         self._record = self._next("begun", result)
 
     async def is_done(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether the work is done."""
+        """Return whether the operation has completed."""
         return Record.decode(await self._client.get(self._key, timeout=timeout)).state == "done"
 
     async def reset(self, *, timeout: float | timedelta | None = None) -> None:
-        """Forget that the work was begun or done: it may be done once more."""
+        """Delete the operation's record, so that it can run again."""
         await self._client.delete(self._key, timeout=timeout)
 
     def _next(self, state: str, text: str) -> Record:
@@ -162,11 +163,11 @@ class Once:
         try:
             return await self._begin()
         except BaseException:
-            await shielded(self._take_back())
+            await shielded(self._roll_back())
             raise
 
     async def _begin(self) -> bool:
-        """Return whether the work is to be done now, and by this process; the lock is held."""
+        """Return whether this process must run the operation now. Called with the lock held."""
         item = await self._client.get(self._key)
         record = Record.decode(item)
         if record.state == "done":
@@ -175,16 +176,16 @@ class Once:
         if record.state and not self._retry:
             reason = f"failed: {record.text}" if record.state == "failed" else "its process died or lost its session"
             raise UnfinishedError(
-                f"{self.name!r} was begun by {record.owner} and not finished ({reason}); see what it left behind, then "
-                "call reset(), or allow it to be repeated with retry=True"
+                f"{self.name!r} was started by {record.owner} and not finished ({reason}); check for partial "
+                "results, then call reset(), or allow reruns with retry=True"
             )
         self._before = item
         self._record = Record("begun", default_owner(), secrets.token_hex(6), "", record.mod_revision)
-        await shielded(self._write(self._record))  # so that it can be taken back
+        await shielded(self._write(self._record))  # shielded, so that it can be rolled back
         return True
 
     async def _write(self, record: Record) -> None:
-        """Store the record, once, while the lock is held."""
+        """Store the record exactly once. Called with the lock held."""
         held = self._lock.held
         assert held is not None, "only the holder writes"
         put = Put(self._key, record.encode())
@@ -197,7 +198,7 @@ class Once:
         attempts = Attempts(held.session, repr(self.name))
         while True:
             held.check()
-            refusal: ClientError | None = None
+            rejection: ClientError | None = None
             failure: ClientError | None = None
             try:
                 try:
@@ -210,15 +211,15 @@ class Once:
                 except ClientError as error:
                     if not may_have_written(error):
                         raise
-                    refusal, revision = error, 0
+                    rejection, revision = error, 0
                 if not revision:
                     stored = Record.decode(await self._client.get(self._key, timeout=attempts.timeout))
                     if (stored.attempt, stored.state) == (record.attempt, record.state):
-                        revision = stored.mod_revision  # an earlier attempt did it
+                        revision = stored.mod_revision  # written by an earlier attempt
                     elif stored.mod_revision != record.mod_revision:
-                        raise SessionLostError(f"{self.name!r} was taken over by {stored.owner or 'somebody'}")
-                    elif refusal is not None:
-                        raise refusal
+                        raise SessionLostError(f"{self.name!r} was taken over by {stored.owner or 'another process'}")
+                    elif rejection is not None:
+                        raise rejection
             except ClientError as error:
                 if not is_outage(error):
                     raise
@@ -228,8 +229,8 @@ class Once:
                 return
             await attempts.backoff(failure)
 
-    async def _take_back(self) -> None:
-        """Undo a beginning that came to nothing: the body will not run, so nobody is to think that it did."""
+    async def _roll_back(self) -> None:
+        """Roll back the start record when the body will not run, so that other processes do not assume it did."""
         attempt = self._record.attempt
         if not attempt:
             return
@@ -239,7 +240,7 @@ class Once:
                 before = Delete(self._key) if self._before is None else Put(self._key, self._before.value)
                 await self._client.txn(when=[ModRevision(self._key) == stored.mod_revision], then=[before])
         except ClientError as error:
-            logger.warning("%r was not begun, but its record may say so: %s", self.name, error)
+            logger.warning("%r was not started, but its record may show that it was: %s", self.name, error)
 
     async def __aenter__(self) -> Once:
         self._record = Record.decode(await self._client.get(self._key))
@@ -248,7 +249,7 @@ class Once:
         self._record = Record()
         await self._lock.__aenter__()
         try:
-            self.mine = await opening(self._client, self._try_to_begin(), lambda _: self._take_back())
+            self.mine = await opening(self._client, self._try_to_begin(), lambda _: self._roll_back())
         except BaseException as error:
             await self._lock.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -266,14 +267,14 @@ class Once:
             if error is None:
                 await opening(self._client, shielded(self._write(self._next("done", self._record.text))))
             elif isinstance(error, NotBegunError):
-                await closing(self._client, self._take_back())
+                await closing(self._client, self._roll_back())
             else:
                 failed = self._next("failed", f"{type(error).__name__}: {error}")
                 await closing(self._client, self._write(failed))
         except (SessionLostError, ClientError) as late:
             if error is None:
                 raise
-            logger.info("%r failed, which could not be recorded: %s", self.name, late)
+            logger.info("%r failed, and the failure could not be recorded: %s", self.name, late)
         finally:
             await self._lock.__aexit__(kind, error, traceback)
 

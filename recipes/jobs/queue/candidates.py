@@ -1,11 +1,11 @@
-"""Which items a consumer tries to claim next: what it remembers of its last look, and how it avoids its rivals.
+"""Chooses the items that a consumer tries to claim next, using its last scan and avoiding competing consumers.
 
-For each job that is wanted there is a *chain* of candidates, of which the servers take the first that is free. A chain
-begins with the next item of the queue. A consumer without rivals needs no more, and gets the items strictly in order.
-The more items others take between two of its txns, the longer are its chains, and the further apart their links.
-Items also vanish when they are cancelled, so a consumer leaves the strict order only after it has seen a rival's claim.
+Each wanted job has a *chain* of candidates, of which the server claims the first free one. A chain starts with the next
+item of the queue. An uncontended consumer needs no more, and gets items in strict order. The more items other consumers
+take between two of its txns, the longer its chains and the further apart their links. Cancelled items also disappear,
+so a consumer departs from strict order only after it has seen a competing claim.
 
-Nothing here talks to the servers: :mod:`recipes.jobs.queue.claims` does.
+This module does no I/O; see :mod:`recipes.jobs.queue.claims`.
 """
 
 from __future__ import annotations
@@ -16,49 +16,49 @@ from bisect import bisect_right
 from operator import attrgetter
 
 from recipes.client.lease_clock import now
-from recipes.jobs.queue.scan import FREE_ITEMS, Outlook
+from recipes.jobs.queue.scan import FREE_ITEMS, QueueScan
 from recipes.jobs.queue.store import ItemPosition
 
 CHOICES = 32
-"""Rivals choose among so many of the first free items, and two more for each further job that they want."""
+"""Competing consumers choose among this many leading free items, plus two for each additional job wanted."""
 
 LINKS_MAX = 4
-"""Candidates in a chain."""
+"""Maximum candidates per chain."""
 
 REMEMBERED_MAX = 512
-"""Keys of free items that a consumer remembers."""
+"""Maximum number of free item keys that a consumer caches."""
 
-LOOK_SECONDS = 0.25
-"""How long a look is relied on; so long an item that another consumer gave back or lost may be passed over."""
+SCAN_TTL_SECONDS = 0.25
+"""Lifetime of a cached scan. An item that another consumer released or lost may be skipped for this long."""
 
-NEWS_SECONDS = 0.02
-"""How long a consumer with rivals relies on what its last txn showed, unless asking again takes longer."""
+CONTENDED_TTL_SECONDS = 0.02
+"""Lifetime of the last txn's information under contention, or one round trip if that is longer."""
 
-ALONE = 0.05
-"""Rivals that take fewer items than this between two txns, on average, do not count."""
+CONTENTION_MIN = 0.05
+"""Contention below this average number of items lost between two txns is ignored."""
 
-LOSSES_BORNE = 0.2
-"""While rivals take no more than this share of what is tried, trying again costs less than a second link."""
+LOSSES_TOLERATED = 0.2
+"""Up to this fraction of lost claims, retrying is cheaper than a second link."""
 
 MISSED_MAX = 0.4
-"""So many items, on average, may come and go between two txns before it pays to list the items too."""
+"""Above this average number of items claimed and finished between two txns, listing the items pays off."""
 
-RIVAL_TXNS = 16
-"""For how many txns a rival's claim counts as evidence of rivals."""
+CONTENTION_TXNS = 16
+"""Number of txns for which a competing claim counts as evidence of contention."""
 
 WEIGHT = 0.25
-"""The share of the last txn in these averages."""
+"""Weight of the last txn in these moving averages."""
 
 
 class Candidates:
-    """Items that were free when a consumer last heard of them. Others may take them: nothing is reserved.
+    """Items that were free when the consumer last saw them. They are not reserved.
 
     Attributes:
-        free: The items, the next one first.
-        revision: That of the look that found them.
-        heard_revision: That of the last news of them.
-        untried: Whether nothing has happened since the look.
-        crowded: Whether rivals took all that the last txn tried, although it reckoned with them.
+        free: The items, in delivery order.
+        revision: The revision of the scan that found them.
+        heard_revision: The revision of the last update.
+        untried: Whether no claim was attempted since the scan.
+        crowded: Whether the last txn lost every candidate although it allowed for contention.
     """
 
     def __init__(self) -> None:
@@ -68,98 +68,100 @@ class Candidates:
         self._more = False
         self._found = 0
         self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
-        self._rivalry = 0.0  # items that others take between two txns
-        self._evidence = 0  # txns until the last claim of a rival is forgotten
-        self._missed = 0.0  # those of them that were finished before their claims were seen
+        self._contention = 0.0  # items taken by other consumers between two txns
+        self._evidence = 0  # txns until the last competing claim is forgotten
+        self._missed = 0.0  # taken items that finished before their claims were seen
 
     @property
-    def has_rivals(self) -> bool:
-        """Whether others have lately taken items that this consumer took to be free."""
-        return self._rivalry > ALONE
+    def is_contended(self) -> bool:
+        """Whether other consumers recently took items that this consumer considered free."""
+        return self._contention > CONTENTION_MIN
 
     def suffice(self, wanted: int) -> bool:
-        """Return whether so many jobs can be claimed without another look."""
+        """Return whether ``wanted`` jobs can be claimed without another scan."""
         time = now()
-        if time >= self._until or (self.has_rivals and time - self._heard_at > max(NEWS_SECONDS, self._round_trip)):
+        if time >= self._until or (
+            self.is_contended and time - self._heard_at > max(CONTENDED_TTL_SECONDS, self._round_trip)
+        ):
             return False
         return len(self.free) >= (self.width(wanted) if self._more and not self.untried else 1)
 
     def to_read(self, wanted: int) -> int:
-        """Return how many free items the next look should find: more than were used of the last one."""
+        """Return how many free items the next scan should find: more than were used from the last scan."""
         used = self._found - len(self.free)
         return min(REMEMBERED_MAX, max(FREE_ITEMS, self.width(wanted) + used * 3 // 2))
 
-    def learn(self, outlook: Outlook) -> None:
-        """Begin anew with what a look showed."""
-        self.free = outlook.free[:REMEMBERED_MAX]
-        self.revision = self.heard_revision = outlook.revision
+    def learn(self, scan: QueueScan) -> None:
+        """Replace the candidates with the result of a scan."""
+        self.free = scan.free[:REMEMBERED_MAX]
+        self.revision = self.heard_revision = scan.revision
         self.untried, self.crowded = True, False
         self._found = len(self.free)
-        self._more = outlook.more or self._found < len(outlook.free)
-        self._heard_at = outlook.at
-        self._until = outlook.at + min(LOOK_SECONDS, outlook.due_seconds or LOOK_SECONDS)
+        self._more = scan.more or self._found < len(scan.free)
+        self._heard_at = scan.at
+        self._until = scan.at + min(SCAN_TTL_SECONDS, scan.due_seconds or SCAN_TTL_SECONDS)
 
-    def doubt(self) -> None:
-        """Look before the next claim."""
+    def invalidate(self) -> None:
+        """Force a scan before the next claim."""
         self._until = 0.0
 
     def width(self, wanted: int) -> int:
-        """Return among how many of the first items the chains for so many jobs are laid."""
-        return max(wanted * self._links(wanted), min(CHOICES + 2 * (wanted - 1), wanted + int(3 * self._rivalry)))
+        """Return the number of leading items over which the chains for ``wanted`` jobs are spread."""
+        return max(wanted * self._links(wanted), min(CHOICES + 2 * (wanted - 1), wanted + int(3 * self._contention)))
 
     def to_check(self, wanted: int) -> int:
-        """Return how many items a txn should list to see which are finished: none while their claims tell enough."""
+        """Return how many items a txn should list to detect finished ones, or 0 if reading the claims is enough."""
         return self.width(wanted) if self._missed > MISSED_MAX else 0
 
     def near(self, wanted: int) -> list[ItemPosition]:
-        """Return the items that a txn brings news of: those that rivals have probably come to by then."""
-        return self.free[: self.width(wanted) + CHOICES + int(self._rivalry)]
+        """Return the items that a txn checks: those that competing consumers will probably have reached."""
+        return self.free[: self.width(wanted) + CHOICES + int(self._contention)]
 
     def _links(self, wanted: int) -> int:
         if not self._evidence:
             return 1
-        most = max(2, LINKS_MAX + 1 - wanted)  # of several chains some win anyway
-        return min(most, 1 + math.ceil(self._rivalry / wanted - LOSSES_BORNE))
+        most = max(2, LINKS_MAX + 1 - wanted)  # with several chains, some succeed anyway
+        return min(most, 1 + math.ceil(self._contention / wanted - LOSSES_TOLERATED))
 
     def chains(self, wanted: int) -> list[list[ItemPosition]]:
-        """Return a chain for each job that is wanted, as far as there are items; no id is in them twice."""
+        """Return one chain per wanted job, while items last. No id appears twice."""
         first = self.free[: self.width(wanted)]
         if len({place.id for place in first}) < len(first):
             first = sorted({place.id: place for place in reversed(first)}.values())
         spare = wanted * (self._links(wanted) - 1)
         if len(first) > wanted + spare:
-            # Chance chooses within one priority only.
+            # Randomize only within one priority.
             equals = bisect_right(first, first[wanted].priority, key=attrgetter("priority"))
             others = range(wanted, max(equals, wanted + spare))
             first[wanted:] = [first[index] for index in sorted(random.sample(others, spare))]
         return [first[start::wanted] for start in range(min(wanted, len(first)))]
 
     def sent(self) -> None:
-        """Take note that a txn is on its way."""
+        """Record that a txn is in flight."""
         self.untried, self._sent_at = False, now()
 
-    def strike(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
-        """Take note of a txn.
+    def record_txn(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
+        """Update the candidates with the result of a txn.
 
         Args:
-            near: What :meth:`near` returned for it.
-            claimed: The ids of items whose claims it read.
-            gone: Those of items that it claimed itself, or found in another way not to be free.
-            won: How many it claimed.
-            revision: Its revision.
+            near: The result of :meth:`near` for the txn.
+            claimed: Ids of the items whose claims the txn read.
+            gone: Ids of the items that it claimed or otherwise found unavailable.
+            won: The number of items that it claimed.
+            revision: The txn's revision.
         """
         unclaimed = [place for place in near if place.id not in claimed]
         self.free[: len(near)] = left = [place for place in unclaimed if place.id not in gone]
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
-        self._evidence = RIVAL_TXNS if claimed else max(0, self._evidence - 1)
-        self.crowded = not won and self._more and self._evidence > 0 and self._rivalry >= LINKS_MAX - 1
-        if lost and not self.has_rivals:
-            self.doubt()  # it did not ask what else they took
-            self._rivalry = max(lost, LINKS_MAX - 1)
+        self._evidence = CONTENTION_TXNS if claimed else max(0, self._evidence - 1)
+        self.crowded = not won and self._more and self._evidence > 0 and self._contention >= LINKS_MAX - 1
+        if lost and not self.is_contended:
+            self.invalidate()  # the txn did not check what else was taken
+            self._contention = max(lost, LINKS_MAX - 1)
         else:
-            self._rivalry += (lost - self._rivalry) * (1 if not won and lost > self._rivalry else WEIGHT)
+            self._contention += (lost - self._contention) * (1 if not won and lost > self._contention else WEIGHT)
         self.heard_revision, self._heard_at = revision, now()
         self._round_trip = self._heard_at - self._sent_at
         if not left:
-            self.doubt()  # rivals may be far ahead
+            self.invalidate()  # competing consumers may be far ahead

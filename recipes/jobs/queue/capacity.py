@@ -18,7 +18,7 @@ from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY
 from recipes.jobs.queue.store import QueueStore
 
 BATCH_ITEMS_MAX = 100
-"""Items put together, below the limit of 128 operations of a txn."""
+"""Maximum items per batch, within the limit of 128 operations per txn."""
 
 RECOUNT_ITEMS = 1000
 RECOUNT_SECONDS = 1.0
@@ -27,7 +27,7 @@ RECOUNT_SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """How many items a queue had at a revision, and the versions of its counters then."""
+    """A queue's item count and counter versions at one revision."""
 
     items: int
     singles: int
@@ -37,7 +37,7 @@ class Usage:
 
 
 class Capacity:
-    """The bound of a queue, as one producer enforces it."""
+    """Enforces a queue's ``max_items`` for one producer."""
 
     def __init__(self, store: QueueStore, max_items: int) -> None:
         self.max_items = max_items
@@ -76,7 +76,7 @@ class Capacity:
         return when, Put(self._singles if count == 1 else self._batches, "")
 
     def full(self, usage: Usage) -> QueueFullError:
-        """Return the error for a producer that found no room."""
+        """Return the error to raise when the queue is full."""
         return QueueFullError(
             f"queue {self._store.name!r} is full: {usage.items} items are unfinished, and max_items={self.max_items}; "
             "nothing was stored. Retry later, or add workers"

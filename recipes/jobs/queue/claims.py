@@ -1,19 +1,20 @@
-"""The txn that claims items of a queue, and what follows when its answer is lost.
+"""The txn that claims queue items, and recovery when its response is lost.
 
 One txn acknowledges finished jobs and claims the next ones::
 
-    the acknowledgements, each under the guard of its own claim
-    if nothing more urgent was put since the look:
+    the acknowledgements, each guarded by its own claim
+    if nothing more urgent was enqueued since the scan:
         for each job wanted:
-            if the first candidate is there and has no claim: claim it, read it, count its first try
+            if the first candidate exists and is unclaimed: claim it, read it, count its first attempt
             else if the second one is: ...
-    with rivals: read which of the other candidates are still free
+    under contention: read which other candidates are still free
 
-An item that was tried before has its try counted by a second txn, before anybody gets the job. A suspect
-(:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its try is counted only then.
+For a redelivered item, a second txn counts the attempt before the job is delivered. A suspect
+(:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
 
-A txn whose answer was lost is not repeated, since it would claim other items, and it may arrive yet. The consumer
-writes the key ``voided/<lease>``, after which no txn of its earlier looks claims anything, and then reads what is its.
+A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
+consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads which claims it
+has.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ from recipes.errors import (
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.job import Claim, Job, QueueItem
 from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
-from recipes.jobs.queue.scan import Head, QueueLike, keys_of
+from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = logging.getLogger("recipes.queue.claims")
@@ -53,13 +54,13 @@ logger = logging.getLogger("recipes.queue.claims")
 T = TypeVar("T")
 
 JOBS_MAX = 32
-"""Jobs claimed by one txn, and jobs acknowledged by it: with the nesting, 80 of the 128 operations that etcd allows."""
+"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses 80 of etcd's 128 operations."""
 
 CONTESTED_JOBS_MAX = 8
-"""The same among rivals: a small txn loses less, and the first slots work while the others are filled."""
+"""The limit under contention: a small txn loses less, and the first slots work while the others are filled."""
 
 UNIQUE_BYTES = 6
-"""Random bytes in a claim's value: an attempt recognises itself."""
+"""Random bytes in a claim's value, by which an attempt recognises its own claims."""
 
 _FIRST_TRY = Tries(1, running=True)
 _FIRST_TRY_RECORD = _FIRST_TRY.encode().encode()
@@ -67,15 +68,15 @@ _FIRST_TRY_RECORD = _FIRST_TRY.encode().encode()
 
 @dataclass(slots=True)
 class Claimed:
-    """An item that was claimed.
+    """A claimed item.
 
     Attributes:
-        place: Where it stands.
-        value: What was put.
+        place: The item's position in the queue.
+        value: The payload.
         token: The create revision of the claim.
-        tries: Its record.
-        counted: Whether that includes this try.
-        is_suspect: Whether its previous consumer died.
+        tries: The item's attempt record.
+        counted: Whether the record includes this attempt.
+        is_suspect: Whether the item's previous consumer died.
     """
 
     place: ItemPosition
@@ -86,7 +87,7 @@ class Claimed:
     is_suspect: bool = False
 
     def job(self, kind: type[Job], queue: QueueLike, session: Session) -> Job:
-        """Return the job with which the item is settled."""
+        """Return the job for this item."""
         place, tries = self.place, self.tries
         claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
         job = kind(
@@ -96,31 +97,31 @@ class Claimed:
         return job
 
 
-class Along(Protocol):
-    """Txns that are sent along with a claim; told of their outcome as soon as there is one."""
+class Piggyback(Protocol):
+    """Txns that are sent in the same request as a claim, with callbacks for their outcome."""
 
     txns: list[Txn]
 
-    def answered(self, succeeded: Sequence[bool]) -> None:
-        """Take note of whose conditions held."""
+    def completed(self, succeeded: Sequence[bool]) -> None:
+        """Handle the response: ``succeeded`` has one entry per txn."""
         ...
 
     def failed(self, error: ClientError) -> None:
-        """Take note that the whole request failed, perhaps for another's fault."""
+        """Handle a failure of the whole request, which another txn may have caused."""
         ...
 
 
 class Claimer:
-    """Claims items of one queue, for one task at a time.
+    """Claims items from one queue. Not safe for concurrent tasks.
 
     Attributes:
-        candidates: What it tries next.
-        isolates: Whether the caller counts the tries of suspects itself, with :meth:`start`.
+        candidates: The items to try next.
+        isolates: Whether the caller counts the attempts of suspects itself, with :meth:`start`.
     """
 
-    def __init__(self, store: QueueStore, head: Head, owner: str) -> None:
+    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str) -> None:
         self._store = store
-        self._head = head
+        self._scanner = scanner
         self._client = store.client
         self._owner = owner
         self._base = store.client.namespace + to_bytes(store.base)
@@ -131,32 +132,32 @@ class Claimer:
 
     @property
     def jobs_max(self) -> int:
-        """How many jobs the next txn may claim."""
-        if self._store_is_full:  # its reserve may have room for one claim, but not for many
+        """The maximum number of jobs that the next txn may claim."""
+        if self._store_is_full:  # the quota reserve may have room for one claim, but not for many
             return 1
-        return min(self._jobs_allowed, CONTESTED_JOBS_MAX) if self.candidates.has_rivals else self._jobs_allowed
+        return min(self._jobs_allowed, CONTESTED_JOBS_MAX) if self.candidates.is_contended else self._jobs_allowed
 
-    async def look(self, wanted: int) -> None:
-        """Find candidates for so many jobs."""
-        self.candidates.learn(await self._head.look(self.candidates.to_read(wanted)))
+    async def scan(self, wanted: int) -> None:
+        """Scan the queue for candidates for ``wanted`` jobs."""
+        self.candidates.learn(await self._scanner.scan(self.candidates.to_read(wanted)))
 
     async def claim(
-        self, session: Session, wanted: int, along: Along | None = None, rather: Sequence[Claimer] = ()
+        self, session: Session, wanted: int, along: Piggyback | None = None, rather: Sequence[Claimer] = ()
     ) -> list[Claimed] | None:
-        """Try once to claim some of the candidates, of which there must be one. Not to be cancelled.
+        """Make one attempt to claim candidates. Requires at least one candidate, and must not be cancelled.
 
         Args:
-            session: What keeps the claims.
-            wanted: How many, at most.
-            along: What else to do in the same txn.
-            rather: The claimers of queues that go first, and had nothing at their last look.
+            session: The session that holds the claims.
+            wanted: The maximum number of items.
+            along: Other txns to send in the same request.
+            rather: Claimers of higher-priority queues that were empty at their last scan.
 
         Returns:
-            The items in their order, with their tries counted; None if something more urgent may have been put.
+            The items in order, with their attempts counted, or None if a more urgent item may have been enqueued.
 
         Raises:
-            SessionLostError: the session ended.
-            ClientError: the servers refused, or could not be reached; nothing was claimed.
+            SessionLostError: the session was lost.
+            ClientError: the request was rejected or the cluster is unreachable; nothing was claimed.
         """
         session.check()
         candidates = self.candidates
@@ -166,14 +167,14 @@ class Claimer:
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
         carried = along.txns if along else []
         near = candidates.near(wanted)
-        glance = self._glance(near, candidates.to_check(wanted)) if candidates.has_rivals else []
-        request = Txn(then=[*carried, *glance]).message(self._client.namespace)
+        checks = self._contention_reads(near, candidates.to_check(wanted)) if candidates.is_contended else []
+        request = Txn(then=[*carried, *checks]).message(self._client.namespace)
         self._compose(request.success.add().request_txn, chains, name, session, rather)
         candidates.sent()
         try:
             response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
-            candidates.doubt()
+            candidates.invalidate()
             self._store_is_full = error.message == NO_SPACE_TEXT
             if along:
                 along.failed(error)
@@ -185,27 +186,27 @@ class Claimer:
                 logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self._jobs_allowed)
                 return []
             elif carried and not is_transient(error):
-                return []  # the next txn shows whose fault it was
+                return []  # the next txn shows which part caused the error
             elif isinstance(error, LeaseNotFoundError):
                 raise self._lease_gone(session) from None
             raise
         self._store_is_full = False
-        *answers, last = response.responses[:]
+        *responses, last = response.responses[:]
         if along:
-            along.answered([answer.response_txn.succeeded for answer in answers[: len(carried)]])
+            along.completed([response.response_txn.succeeded for response in responses[: len(carried)]])
         if not last.response_txn.succeeded:
-            candidates.doubt()
+            candidates.invalidate()
             return None
         revision = response.header.revision
-        taken, gone = self._news(near, glance[-1], answers[len(carried) :]) if glance else (set(), set())
+        taken, gone = self._parse_contention(near, checks[-1], responses[len(carried) :]) if checks else (set(), set())
         claimed = self._won(chains, last.response_txn.responses[:], revision, gone)
-        candidates.strike(near, taken, gone, len(claimed), revision)
+        candidates.record_txn(near, taken, gone, len(claimed), revision)
         return await self._count(session, claimed)
 
     def _timeout(self, session: Session) -> float:
         return max(ATTEMPT_SECONDS_MIN, min(self._client._core.config.timeout_seconds, session.remaining))
 
-    # The request and its answer. Hot: messages are filled in place; nested Txns would be copied at each level.
+    # Request and response. Hot path: messages are built in place, because nested Txns are copied at each level.
 
     def _compose(
         self,
@@ -228,11 +229,11 @@ class Claimer:
                 link = branch.add().request_txn
                 self._compose_link(link, place, name, lease)
                 branch = link.failure
-        if bookmark := self._head.to_share():
+        if bookmark := self._scanner.to_share():
             txn.success.append(Put(self._store.bookmark_key, bookmark.encode(), lease=lease).encode(namespace))
 
     def _unless_put_before(self, txn: TxnRequest, end: bytes) -> None:
-        """Add the condition that no item with a key before ``end`` was put since the look."""
+        """Add the condition that no item with a key before ``end`` was enqueued since the scan."""
         txn.compare.add(
             key=self._base + READY.encode(),
             range_end=self._base + end,
@@ -250,19 +251,19 @@ class Claimer:
         then().request_range.key = key
         then(request_put={"key": claim, "value": name, "lease": lease})
         count = then().request_txn
-        # A record that came with a ready item says "no tries"; one that came with a delayed item may be of a failure.
+        # A record written with a ready item has no attempts; one written with a delayed item may record a failure.
         newest = place.create_revision if place.undelayed else 0
         count.compare.add(key=tries, target=Compare.MOD, result=Compare.LESS, mod_revision=newest + 1)
         count.success.add(request_put={"key": tries, "value": _FIRST_TRY_RECORD})
         count.failure.add().request_range.key = tries
 
     def _won(
-        self, chains: list[list[ItemPosition]], answers: list[ResponseOp], token: int, tried: set[str]
+        self, chains: list[list[ItemPosition]], responses: list[ResponseOp], token: int, tried: set[str]
     ) -> list[Claimed]:
-        """Return what the chains claimed; add the ids of all candidates that they came to to ``tried``."""
+        """Return the items that the chains claimed, and add the id of every attempted candidate to ``tried``."""
         claimed = []
-        for chain, answer in zip(chains, answers, strict=False):
-            inner = [answer]
+        for chain, response in zip(chains, responses, strict=False):
+            inner = [response]
             for place in chain:
                 tried.add(place.id)
                 link = inner[0].response_txn
@@ -275,8 +276,8 @@ class Claimer:
                     break
         return claimed
 
-    def _glance(self, near: list[ItemPosition], to_check: int) -> list[Get]:
-        """Return the reads that show which of these candidates rivals have claimed, and perhaps which are finished."""
+    def _contention_reads(self, near: list[ItemPosition], to_check: int) -> list[Get]:
+        """Return the reads that show which candidates other consumers have claimed and, optionally, finished."""
         ids = sorted([place.id for place in near])
         first, last = self._store.claim_key(ids[0]), self._store.claim_key(ids[-1])
         reads = [Get(first, range_end=last + "\0", keys_only=True, min_mod_revision=self.candidates.heard_revision + 1)]
@@ -285,31 +286,33 @@ class Claimer:
             reads.append(Get(keys[0], range_end=keys[-1] + "\0", keys_only=True, limit=to_check))
         return reads
 
-    def _news(self, near: list[ItemPosition], listing: Get, answers: list[ResponseOp]) -> tuple[set[str], set[str]]:
-        """Return the ids that a glance showed to be claimed, and those of candidates that it showed to be gone."""
-        claimed = set(map(id_in, keys_of(self._range(answers[0]))))
-        if len(answers) == 1:
+    def _parse_contention(
+        self, near: list[ItemPosition], listing: Get, responses: list[ResponseOp]
+    ) -> tuple[set[str], set[str]]:
+        """Return the ids that the contention reads show as claimed, and the candidate ids that they show as deleted."""
+        claimed = set(map(id_in, keys_of(self._range(responses[0]))))
+        if len(responses) == 1:
             return claimed, set()
-        items = self._range(answers[1])
+        items = self._range(responses[1])
         there = keys_of(items)
         start, end = str(listing.key), max(there) if items.more else str(listing.range_end)
         return claimed, {place.id for place in near if start <= place.key < end and place.key not in there}
 
-    def _range(self, answer: ResponseOp) -> RangeResult:
-        return RangeResult(answer.response_range, len(self._client.namespace))
+    def _range(self, response: ResponseOp) -> RangeResult:
+        return RangeResult(response.response_range, len(self._client.namespace))
 
-    # afterwards
+    # after the txn
 
     async def _recover(
         self, session: Session, chains: list[list[ItemPosition]], name: bytes, error: ClientError
     ) -> list[Claimed]:
-        """Return what a txn has claimed that ended with this error, and see that it claims nothing later."""
+        """Return the items claimed by a txn that failed with ``error``, and fence it against claiming any later."""
         store, client = self._store, self._client
         if isinstance(error, OutcomeUnknownError):
-            await self._persist(session, partial(client.put, store.voided_key(session.lease_id), "", lease=session))
+            await self._retry_call(session, partial(client.put, store.voided_key(session.lease_id), "", lease=session))
 
-        def read(key: str) -> Awaitable[KeyValue | None]:  # a store without room may refuse txns that only read, too
-            return self._persist(session, partial(client.get, key))
+        def read(key: str) -> Awaitable[KeyValue | None]:  # a full store may reject even read-only txns
+            return self._retry_call(session, partial(client.get, key))
 
         claimed = []
         for place in (place for chain in chains for place in chain):
@@ -320,13 +323,13 @@ class Claimer:
         return claimed
 
     async def _count(self, session: Session, claimed: list[Claimed]) -> list[Claimed]:
-        """Count the tries that the claim has not; return the items without those that were tried often enough."""
+        """Count the attempts that the claim txn did not. Return the items that have not exceeded ``max_tries``."""
         store = self._store
         left, counts = [], []
         for one in sorted(claimed, key=lambda one: one.place):
             if not one.counted:
                 if one.tries.count >= store.max_tries:
-                    await self._give_up(session, one)
+                    await self._dead_letter(session, one)
                     continue
                 one.is_suspect = one.tries.running
                 one.tries, one.counted = replace(one.tries, count=one.tries.count + 1, running=True), True
@@ -334,21 +337,21 @@ class Claimer:
                     counts.append(self._counting(one))
             left.append(one)
         if counts:
-            await self._persist(session, partial(self._client.txn, then=counts))
+            await self._retry_call(session, partial(self._client.txn, then=counts))
         return left
 
     async def start(self, session: Session, suspect: Claimed) -> bool:
-        """Count the try of a suspect whose turn has come; return whether its claim still exists."""
+        """Count the attempt of a suspect that is about to run. Return whether its claim still exists."""
         txn = self._counting(suspect)
-        return bool(await self._persist(session, partial(self._client.txn, txn.when, txn.then)))
+        return bool(await self._retry_call(session, partial(self._client.txn, txn.when, txn.then)))
 
     def _counting(self, claimed: Claimed) -> Txn:
         store, item_id = self._store, claimed.place.id
         guard = fence(self._client, store.claim_key(item_id), claimed.token)
         return Txn([guard], [Put(store.tries_key(item_id), claimed.tries.encode())])
 
-    async def _give_up(self, session: Session, claimed: Claimed) -> None:
-        """Make a dead letter of an item whose consumers all vanished."""
+    async def _dead_letter(self, session: Session, claimed: Claimed) -> None:
+        """Dead-letter an item that has no attempts left because its consumers died."""
         error, died = claimed.tries.error, "its consumers died or lost their sessions"
         if error and claimed.tries.running:
             error = f"{died}; before that: {error}"
@@ -360,8 +363,8 @@ class Claimer:
             await session.close()
             raise
 
-    async def _persist(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
-        """Repeat ``call(timeout=)`` until it is answered. If it is refused, end the session, and so its claims."""
+    async def _retry_call(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
+        """Retry ``call(timeout=)`` until it succeeds. On a permanent error, close the session to release its claims."""
         attempts = Attempts(session, f"queue {self._store.name!r}")
         while True:
             session.check()

@@ -1,11 +1,11 @@
-"""Taking jobs from a queue: claims that live as long as their consumer.
+"""The queue consumer, whose claims are tied to its session.
 
-Keys and order are those of :mod:`recipes.jobs.queue.store`; :mod:`recipes.jobs.queue.scan` finds free items, and
+:mod:`recipes.jobs.queue.store` defines the delivery order, :mod:`recipes.jobs.queue.scan` finds free items, and
 :mod:`recipes.jobs.queue.claims` claims them.
 
-A consumer that finds nothing waits in line (:mod:`recipes.jobs.queue.idle_consumers`), and leaves the line with its
-job. A consumer whose rivals take all that it tries waits in the same line: however many consumers there are, only about
-as many compete as can win.
+A consumer that finds no item joins a wait list (:mod:`recipes.jobs.queue.idle_consumers`) until it gets a job. So does
+a consumer that loses all its candidates to competing consumers. This limits contention to about as many consumers as
+can succeed.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.claims import Claimed, Claimer
-from recipes.jobs.queue.idle_consumers import Line
+from recipes.jobs.queue.idle_consumers import IdleConsumers
 from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.scan import FREE_ITEMS, Outlook, QueueLike
-from recipes.jobs.queue.store import Arrivals
+from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike, QueueScan
+from recipes.jobs.queue.store import QueueWatcher
 from recipes.locks.contender import Contender
 
 logger = logging.getLogger("recipes.queue.consumer")
 
-LOOK_SECONDS_MAX = 60.0
-"""The first in line looks at least so often, since the clock that tells what is due may be set."""
+RESCAN_SECONDS_MAX = 60.0
+"""Maximum interval between scans by the first idle consumer, because the clock may be adjusted."""
 
 
 class Consumer(Openable):
-    """Takes jobs from a queue, one at a time or several at once; made by ``Queue.consumer``.
+    """Claims jobs from a queue, one at a time or concurrently. Created by ``Queue.consumer``.
 
-    A consumer that lost its session goes on with a new one; the jobs it had are lost, and handed out again.
+    If its session is lost, the consumer opens a new one. The jobs that it held are lost and redelivered.
 
-    An exception in the body of a loop over it ends the loop, as anywhere; ``Queue.run`` is the loop that goes on.
+    An exception in the loop body ends the loop, as usual. Use ``Queue.run`` for a loop that survives exceptions.
 
     ::
 
@@ -70,38 +70,40 @@ class Consumer(Openable):
         self._ttl = check_ttl(ttl)
         self._owner = default_owner() if owner is None else owner
         self._session = Session(client, ttl=self._ttl)
-        self._line = Line(queue, self._owner)
+        self._line = IdleConsumers(queue, self._owner)
         self._opening = asyncio.Lock()
         self._origin: Origin | None = None
         self._closed = False
-        self._spare: Claimer | None = None  # knows from the last claim whether there are rivals
+        self._spare: Claimer | None = None  # reused, to keep its contention estimate
 
     async def claim(self, *, timeout: float | timedelta | None = None) -> Job:
-        """Wait for the next job. Several tasks may wait; outages are waited out.
+        """Wait for the next job, retrying during outages. May be called concurrently.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: there was none in time. Nothing is left behind.
-            ClientError: the servers refused for good.
+            AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
+            ClientError: a permanent error occurred.
         """
         name = self._store.name
-        async with TimeLimit(timeout, lambda time: f"queue {name!r} had nothing to do in {time}", AcquireTimeoutError):
+        async with TimeLimit(
+            timeout, lambda time: f"queue {name!r} had no job available in {time}", AcquireTimeoutError
+        ):
             return await self._next()
 
     async def try_claim(self) -> Job | None:
-        """Return the next job if there is one at this moment, else None.
+        """Return the next job without waiting, or None if there is none.
 
         Raises:
-            ClientError: the servers refused, or could not be reached.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
 
         async def take() -> Job | None:
             return await self._take(await self._live_session(), insist=True)
 
         async def undo(job: Job | None) -> None:
-            await give_back([] if job is None else [job])
+            await release_jobs([] if job is None else [job])
 
         return await opening(self._client, take(), undo)
 
@@ -117,21 +119,21 @@ class Consumer(Openable):
             raise
 
     async def _next(self) -> Job:
-        return await opening(self._client, self._claim(), lambda job: give_back([job]))
+        return await opening(self._client, self._claim(), lambda job: release_jobs([job]))
 
     async def _claim(self) -> Job:
-        setbacks = Setbacks(self)
+        backoff = ErrorBackoff(self)
         while True:
             try:
                 session = await self._live_session()
                 return await self._take(session, insist=False) or await self._wait_in_line(session)
             except (SessionLostError, ClientError) as error:
-                await setbacks.wait_out(error)
+                await backoff.wait_out(error)
 
     async def _live_session(self) -> Session:
         async with self._opening:
             if self._closed:
-                raise RuntimeError("the consumer is closed: make a new one")
+                raise RuntimeError("the consumer is closed: create a new one")
             if self._origin is None:
                 self._origin = Origin()
             self._origin.check(f"the consumer of queue {self._store.name!r}")
@@ -145,18 +147,18 @@ class Consumer(Openable):
     # claiming
 
     def _new_claimer(self) -> Claimer:
-        return Claimer(self._store, self._queue._head, self._owner)
+        return Claimer(self._store, self._queue._scanner, self._owner)
 
     def _job(self, claimed: Claimed, session: Session) -> Job:
         return claimed.job(self._kind, self._queue, session)
 
-    async def _take(self, session: Session, outlook: Outlook | None = None, *, insist: bool) -> Job | None:
-        """Claim the next item; return None if there is none.
+    async def _take(self, session: Session, scan: QueueScan | None = None, *, insist: bool) -> Job | None:
+        """Claim the next item, or return None if there is none.
 
         Args:
-            session: What keeps the claim.
-            outlook: What a look has just shown.
-            insist: Go on among too many rivals, instead of returning None.
+            session: The session that holds the claim.
+            scan: The result of a fresh scan, if there is one.
+            insist: Keep trying under heavy contention instead of returning None.
         """
         claimer, self._spare = self._spare or self._new_claimer(), None
         candidates = claimer.candidates
@@ -165,20 +167,20 @@ class Consumer(Openable):
         async def attempt() -> None:
             taken.extend(self._job(claimed, session) for claimed in await claimer.claim(session, 1) or ())
 
-        if outlook is None:
-            await claimer.look(1)
+        if scan is None:
+            await claimer.scan(1)
         else:
-            candidates.learn(outlook)
+            candidates.learn(scan)
         while candidates.free:
             try:
                 await shielded(attempt())
             except BaseException:
-                await shielded(give_back(taken))
+                await shielded(release_jobs(taken))
                 raise
             if taken or (candidates.crowded and not insist):
                 break
             if not candidates.suffice(1):
-                await claimer.look(1)
+                await claimer.scan(1)
         self._spare = claimer
         return taken[0] if taken else None
 
@@ -194,51 +196,52 @@ class Consumer(Openable):
                     taken.append(job)
             await line.leave()
         except BaseException:
-            await shielded(give_back(taken, line))
+            await shielded(release_jobs(taken, line))
             raise
         return taken[0]
 
-    async def _until_free(self, session: Session, to_read: int) -> Outlook:
-        """Watch the queue until an item is free; for the first in line."""
-        arrivals = Arrivals(self._client, self._store.base)
-        session.add_listener(arrivals.session_changed)
+    async def _until_free(self, session: Session, to_read: int) -> QueueScan:
+        """Watch the queue until an item is free. Only the first idle consumer calls this."""
+        watcher = QueueWatcher(self._client, self._store.base)
+        session.add_listener(watcher.session_changed)
         try:
             while True:
                 session.check()
-                arrivals.changed.clear()
-                outlook = await self._queue._head.look(to_read)
-                if outlook.free:
-                    return outlook
-                arrivals.follow(outlook.revision + 1)
-                seconds = LOOK_SECONDS_MAX
-                if outlook.due_seconds is not None:
-                    seconds = min(seconds, outlook.due_seconds + 0.001)
+                watcher.changed.clear()
+                scan = await self._queue._scanner.scan(to_read)
+                if scan.free:
+                    return scan
+                watcher.follow(scan.revision + 1)
+                seconds = RESCAN_SECONDS_MAX
+                if scan.due_seconds is not None:
+                    seconds = min(seconds, scan.due_seconds + 0.001)
                 try:
                     async with asyncio.timeout(seconds):
-                        await arrivals.changed.wait()
+                        await watcher.changed.wait()
                 except TimeoutError:
-                    pass  # something is due, or it is time to look
-                if arrivals.error is not None:
-                    raise arrivals.error
+                    pass  # an item is due, or it is time to rescan
+                if watcher.error is not None:
+                    raise watcher.error
         finally:
-            session.remove_listener(arrivals.session_changed)
-            arrivals.close()
+            session.remove_listener(watcher.session_changed)
+            watcher.close()
 
-    # life
+    # lifecycle
 
     async def open(self) -> Self:
-        """Make the session that keeps the claims.
+        """Open the session that holds the claims.
 
         Raises:
-            ClientError: no lease could be had.
+            ClientError: the lease could not be granted.
         """
         await self._live_session()
         return self
 
     async def close(self) -> None:
-        """End the session: jobs that are not settled are free for others at once. May be called again.
+        """Close the session, which immediately releases unsettled jobs to other consumers. Idempotent.
 
-        While the servers are away this takes no longer than the client's timeout; the jobs are free after the ttl.
+        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
+        TTL.
         """
         self._closed = True
         if self._origin is not None and not self._origin.is_parent:
@@ -246,15 +249,15 @@ class Consumer(Openable):
 
     async def _close(self) -> None:
         await self._session.close()
-        async with self._opening:  # a new one may have been on its way
+        async with self._opening:  # a new session may have been opening
             await self._session.close()
 
     def __repr__(self) -> str:
         return f"Consumer({self._store.name!r}, {self._owner!r})"
 
 
-class Setbacks(Retry):
-    """The retry policy of a consumer, for which a lost session is transient too: the next attempt opens a new one."""
+class ErrorBackoff(Retry):
+    """A consumer's retry policy. A lost session is transient too, because the next attempt opens a new one."""
 
     def __init__(self, consumer: Consumer) -> None:
         super().__init__(logger, f"queue {consumer._store.name!r}", level=logging.WARNING)
@@ -268,14 +271,14 @@ class Setbacks(Retry):
             await self.backoff()
 
 
-async def give_back(jobs: Sequence[Job], line: Contender | None = None) -> None:
-    """Give back jobs that nobody will get, and leave the line."""
+async def release_jobs(jobs: Sequence[Job], line: Contender | None = None) -> None:
+    """Release jobs that will not be delivered, and leave the wait list."""
 
     async def release(job: Job) -> None:
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
-            logger.info("%s; its lease gives it back", error)
+            logger.info("%s; the job is released when its lease expires", error)
 
     await asyncio.gather(*map(release, jobs))
     if line is not None:

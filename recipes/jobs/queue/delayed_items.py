@@ -1,10 +1,10 @@
-"""Finding the most urgent among many delayed items that are due.
+"""Finds the most urgent of many delayed items that are due.
 
-The keys of delayed items sort by due time, so the most urgent one can be anywhere among those that are due. A process
-scans these keys once, and remembers for each *segment* of them only its most urgent priority. A look then reads just
-the segments that may hold something more urgent than what it has listed: none, while all have the same priority.
+Delayed keys sort by due time, so the most urgent item can be anywhere among those that are due. A process scans these
+keys once, and remembers only the most urgent priority of each *segment*. A queue scan then reads only the segments that
+may hold an item more urgent than those it has listed, which is none if all priorities are equal.
 
-Items that leave a segment keep its priority a valid lower bound, and each read of the segment corrects it.
+Removing items keeps a segment's priority a valid lower bound, and each read of the segment corrects it.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ PAGE_KEYS = 5000
 """Keys scanned by one request."""
 
 SCAN_INTERVAL_MS = 100
-"""Items that became due since the last scan are looked for no more often than this."""
+"""Minimum interval between scans for newly due items."""
 
 LATE_MS = 10_000
-"""How long after its due time a delayed item may be written and still be noticed: the time is chosen before the txn."""
+"""How long after its due time a delayed item may be written and still be noticed. The time is chosen before the txn."""
 
 _EMPTY = 1000  # less urgent than any item
 
@@ -43,8 +43,8 @@ class _Segment:
     scanned: int = 0
 
 
-class OverdueIndex:
-    """What one process knows of a queue's delayed items that are due. Several tasks may use it concurrently."""
+class DelayedItemIndex:
+    """A per-process index of a queue's delayed items that are due. Safe for concurrent tasks."""
 
     def __init__(self, store: QueueStore) -> None:
         self._store = store
@@ -55,13 +55,13 @@ class OverdueIndex:
     async def most_urgent(
         self, listed: list[ItemPosition], last: str, claimed: Collection[str], time_ms: int, timeout: float | None
     ) -> list[ItemPosition]:
-        """Return the first free items among all that are due, in order; none only if there are none.
+        """Return the leading free items among all that are due, in order. Empty only if there are none.
 
         Args:
             listed: The free items with keys up to ``last``.
             last: The last key that the caller has read.
             claimed: The ids of claimed items.
-            time_ms: The servers' time.
+            time_ms: The server time.
             timeout: Deadline of each request in seconds.
         """
         await self._scan(time_ms, timeout)

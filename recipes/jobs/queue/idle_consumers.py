@@ -1,10 +1,10 @@
-"""The line of idle consumers, and what keeps it moving.
+"""The wait list of idle consumers, with stall detection.
 
-Only the first consumer in line watches the queue, so that an item wakes one consumer instead of all. If that one's
-event loop is blocked, or it was killed and its lease has not expired yet, nobody takes the items. So the others check
-on it: a first consumer that does not react to a free item is removed from the line, and joins again if it recovers.
+Only the first consumer in the list watches the queue, which avoids a thundering herd. If its event loop is blocked, or
+it was killed and its lease has not expired yet, no consumer claims the items. So the others monitor it: a first
+consumer that ignores a free item is evicted, and rejoins if it recovers.
 
-The interval of the checks grows with the length of the line, which keeps their total rate constant.
+The check interval grows with the length of the list, which keeps the total check rate constant.
 """
 
 from __future__ import annotations
@@ -30,26 +30,26 @@ CHECK_SECONDS_MAX = 60.0
 """The longest interval between checks."""
 
 EVICTED_MAX = 100
-"""Places of a stalled consumer that one txn removes."""
+"""Maximum entries of a stalled consumer that one txn evicts."""
 
 
-class Line:
-    """The line as one consumer uses it; several of its tasks may wait in it."""
+class IdleConsumers:
+    """One consumer's handle on the wait list. Several of its tasks may wait concurrently."""
 
     def __init__(self, queue: QueueLike, owner: str) -> None:
         self._store = queue._store
-        self._head = queue._head
+        self._scanner = queue._scanner
         self._client = queue._store.client
         self._name = queue._store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
-        self._checking = asyncio.Lock()  # one task checks for all of this consumer
+        self._checking = asyncio.Lock()  # one task checks on behalf of the whole consumer
 
     def place(self, session: Session) -> Contender:
-        """Return a place that has not joined the line yet."""
+        """Return a new entry that has not joined the list yet."""
         return Contender(self._client, self._name, session, self._owner)
 
     async def wait_until_first(self, place: Contender, session: Session) -> None:
-        """Join the line, and wait for the turn."""
+        """Join the list and wait to reach its head."""
         if await place.enter():
             return
         checks = asyncio.create_task(self._check_first(session.lease_id), name="recipes-line-check")
@@ -71,11 +71,11 @@ class Line:
                     if first.create_revision == previous and await self._evict_if_stalled(first):
                         interval = STALL_SECONDS  # the next one may be stalled too
                     previous = first.create_revision
-                except ClientError as error:  # the wait itself raises the errors that are permanent
+                except ClientError as error:  # the wait itself raises permanent errors
                     logger.info("queue %r: the first idle consumer could not be checked: %s", self._store.name, error)
 
     async def _evict_if_stalled(self, first: KeyValue) -> bool:
-        if not (await self._head.look()).free:
+        if not (await self._scanner.scan()).free:
             return False
         await asyncio.sleep(STALL_SECONDS)
         line = await self._client.range(f"{self._name}/", prefix=True, sort_by="create", limit=EVICTED_MAX)
@@ -83,7 +83,7 @@ class Line:
         if not await self._client.txn(when=[CreateRevision(first.raw_key) == first.create_revision], then=places):
             return False
         logger.warning(
-            "queue %r: idle consumer %r does not respond, and loses its place in line",
+            "queue %r: idle consumer %r does not respond and was evicted from the wait list",
             self._store.name,
             first.value.decode(errors="replace"),
         )

@@ -1,15 +1,15 @@
-"""A job: an item of a queue that a consumer has, until it is acknowledged or given back.
+"""A job: a queue item that a consumer has claimed and not yet settled.
 
-Each change of a job is one txn under the guard of its claim, so that a consumer which lost the job changes nothing. ::
+Each transition is one txn guarded by the claim, so a consumer that lost the job cannot change it. ::
 
-    free --(claim)--> claimed --ack--> gone
-                      claimed --nack--> free, delayed, or dead after the last try
+    free --(claim)--> claimed --ack--> deleted
+                      claimed --nack--> free, delayed, or dead after the last attempt
                       claimed --reject--> dead
-                      claimed --release--> free, and the try does not count
-                      claimed --(session lost)--> free; a late ack is refused
+                      claimed --release--> free, and the attempt does not count
+                      claimed --(session lost)--> free; a late ack is rejected
 
-An ack that is rejected, for its size say, is a failed attempt. An item that cannot be moved to the delayed items or the
-dead letters is *parked*: it stays in its place, and its claim gets a lease that nobody renews.
+A rejected ack, for example an oversized one, counts as a failed attempt. An item that cannot be delayed or
+dead-lettered is *parked*: it stays in place, and its claim gets a lease that is never renewed.
 """
 
 from __future__ import annotations
@@ -55,15 +55,15 @@ logger = logging.getLogger("recipes.queue.job")
 T = TypeVar("T")
 
 DELAY_SECONDS_MAX = 10 * 365 * 86_400.0
-"""The longest delay; a longer one is a mistake in the unit."""
+"""The maximum delay. A longer one is probably a unit mistake."""
 
 
 PARK_SECONDS = 60
-"""How long an item that cannot be dead-lettered is parked before a consumer tries that again."""
+"""How long an item that cannot be dead-lettered is parked before the next attempt."""
 
 _ACKNOWLEDGED = "acknowledged"
-_GIVEN_BACK = "given back"
-_NOT_GIVEN_BACK = "%s could not be given back; it is free when its consumer ends: %s"
+_RETURNED = "returned"
+_NOT_RETURNED = "%s could not be returned to the queue; it is released when its consumer closes: %s"
 
 
 def _describe(error: BaseException) -> str:
@@ -76,14 +76,14 @@ def _describe(error: BaseException) -> str:
 
 @dataclass(frozen=True, slots=True)
 class QueueItem:
-    """An item of a queue.
+    """An item in a queue.
 
     Attributes:
-        id: Unique within the queue.
-        value: What was put.
-        priority: Smaller ones go first.
-        tries: How often it was handed out.
-        error: What went wrong last, empty when nothing is known to have.
+        id: The item's id, unique within the queue.
+        value: The payload.
+        priority: Lower numbers are delivered first.
+        tries: The number of deliveries so far.
+        error: The last error, or empty if none is known.
     """
 
     id: str
@@ -107,10 +107,10 @@ class QueueItem:
         """Return the value parsed as JSON.
 
         Args:
-            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
+            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
 
         Raises:
-            ValueError: the value is no JSON, or does not fit the model.
+            ValueError: the value is not valid JSON or does not match the model.
         """
         if model is not None:
             return parse_model(self.value, model)
@@ -119,7 +119,7 @@ class QueueItem:
 
 
 class Claim:
-    """The key that says who works on an item: the :class:`~recipes.locks.fencing.HeldKey` of a job."""
+    """The key that marks an item as claimed: the :class:`~recipes.locks.fencing.HeldKey` of a job."""
 
     def __init__(self, client: Client, key: str, token: int) -> None:
         self._client = client
@@ -132,18 +132,18 @@ class Claim:
         return fence(self._client, self.key, self.token)
 
     def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Nobody is told: watching each claim would cost more than claiming, and the ack finds out."""
+        """Do nothing: watching each claim would cost more than claiming it, and the ack detects the loss."""
 
 
 class Job(Held):
-    """An item that a consumer has; made by :class:`~recipes.jobs.queue.consumer.Consumer`.
+    """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
-    ``async with job:`` acknowledges the item at the end of the body. After an exception the item is tried again a while
-    later, or becomes a dead letter, and the exception goes on. A body that is cancelled gives the item back, and the
-    try does not count. When the job is lost the body is cancelled.
+    ``async with job:`` acknowledges the item when the body succeeds. If the body raises, the item is retried with
+    backoff or dead-lettered, and the exception propagates. If the body is cancelled, the item is released and the
+    attempt does not count. If the claim is lost, the body is cancelled.
 
     Attributes:
-        item: What was put, and which try this is.
+        item: The payload and attempt count.
     """
 
     def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
@@ -155,27 +155,27 @@ class Job(Held):
         self._settled = ""
         self._is_suspect = False  # recipes._core.crash_isolation
         self._body: Body | None = None
-        self._hand_in: Callable[[Job], bool] | None = (
-            None  # takes over the acknowledgement: recipes.jobs.queue.worker_loop
+        self._batch_ack: Callable[[Job], bool] | None = (
+            None  # batches the acknowledgement: recipes.jobs.queue.worker_loop
         )
         self._doubt: OutcomeUnknownError | None = None
 
     @property
     @any_thread
     def id(self) -> str:
-        """The item's id; the same at every try."""
+        """The item's id, which is the same for every attempt."""
         return self.item.id
 
     @property
     @any_thread
     def value(self) -> bytes:
-        """What was put."""
+        """The payload."""
         return self.item.value
 
     @property
     @any_thread
     def text(self) -> str:
-        """What was put, as UTF-8 text."""
+        """The payload as UTF-8 text."""
         return self.item.text
 
     @overload
@@ -186,37 +186,37 @@ class Job(Held):
 
     @any_thread
     def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return what was put, parsed as JSON.
+        """Return the payload parsed as JSON.
 
         Args:
-            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
+            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
 
         Raises:
-            ValueError: the value is no JSON, or does not fit the model.
+            ValueError: the payload is not valid JSON or does not match the model.
         """
         return self.item.json() if model is None else self.item.json(model)
 
     @property
     @any_thread
     def tries(self) -> int:
-        """Which try this is, from 1."""
+        """The attempt number, starting at 1."""
         return self.item.tries
 
     async def ack(self, then: Sequence[Operation] = ()) -> int:
-        """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
+        """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.
 
         Args:
-            then: What else to write in the same txn, such as the result. It is written if and only if this consumer
-                still had the job, so exactly once. If it cannot be written, the attempt has failed: the item is retried
-                or dead-lettered, and the error is raised.
+            then: Other operations for the same txn, such as storing a result. They are applied if and only if this
+                consumer still holds the job, and so exactly once. If they are rejected, the attempt fails: the item is
+                retried or dead-lettered, and the error is raised.
 
         Returns:
-            The revision at which the item left the queue.
+            The revision at which the item was removed.
 
         Raises:
-            SessionLostError: the job was lost; another consumer has the item or will get it.
-            OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
-            NotHeldError: the job was acknowledged or given back already.
+            SessionLostError: the job was lost and is redelivered to another consumer.
+            OutcomeUnknownError: the session was lost before the acknowledgement was confirmed.
+            NotHeldError: the job was already settled.
         """
         then = [*then]
         self._begin_settling(_ACKNOWLEDGED)
@@ -232,11 +232,11 @@ class Job(Held):
             cause = f"the acknowledgement failed: {_describe(error)}"
             if is_too_large(error):
                 cause += f" ({Txn(then=[*then, *outcome]).message(b'').ByteSize()} bytes)"
-            self._settled = _GIVEN_BACK
+            self._settled = _RETURNED
             try:
-                await self._give_back(self._record(cause), self._retry_seconds if self._has_tries_left else None)
+                await self._requeue(self._record(cause), self._retry_seconds if self._has_tries_left else None)
             except (SessionLostError, ClientError) as late:
-                logger.warning(_NOT_GIVEN_BACK, self._what, late)
+                logger.warning(_NOT_RETURNED, self._what, late)
             raise
 
     def _removal(self) -> list[Operation]:
@@ -247,45 +247,44 @@ class Job(Held):
         return self._settled == _ACKNOWLEDGED
 
     async def _ack_txn(self) -> Txn:
-        """Return the acknowledgement of a job that was handed in, as a part of another txn."""
+        """Return the acknowledgement of a batched job, to be nested in another txn."""
         outcome = await self._store.kept.attached(self._outcome())
         return Txn([self.guard()], [Delete(self._contender.key), *self._removal(), *self._ending(), *outcome])
 
     async def _ack_alone(self, doubt: OutcomeUnknownError | None) -> None:
-        """Acknowledge a job that was handed in; ``doubt`` is the error of a txn that may have done so."""
+        """Acknowledge a batched job separately. ``doubt`` is the error of a txn that may already have done so."""
         self._doubt = doubt
         await self._finish(self._acknowledge([]))
 
     async def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
-        """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
-        last try.
+        """Report a failed attempt. The item is redelivered, or dead-lettered after ``max_tries`` attempts.
 
         Args:
-            error: What went wrong, for people who look.
-            delay: Seconds before the item is tried again.
+            error: A description of the failure, stored with the item.
+            delay: Seconds before the item is redelivered.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
         await self._settle(self._record(error), delay if self._has_tries_left else None)
 
     async def reject(self, error: str = "") -> None:
-        """Make the item a dead letter at once, since another try would not help.
+        """Dead-letter the item immediately, without further retries.
 
         Args:
-            error: What is wrong with it, for people who look.
+            error: A description of the failure, stored with the item.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         await self._settle(self._record(error), None)
 
     async def release(self) -> None:
-        """Give the item back as if it had never been handed out: the try does not count.
+        """Return the item to the queue without counting this attempt.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         await self._settle(Tries(self.tries - 1, self.item.error, running=self._is_suspect), 0)
 
@@ -299,12 +298,12 @@ class Job(Held):
 
     def _record(self, error: str) -> Tries:
         if not isinstance(error, str):
-            raise TypeError(f"error={error!r}: give text")
+            raise TypeError(f"error={error!r}: expected a string")
         return Tries(self.tries, error)
 
     def _begin_settling(self, how: str) -> None:
         if self._settled:
-            raise NotHeldError(f"{self._what} was {self._settled} already")
+            raise NotHeldError(f"{self._what} was already {self._settled}")
         self.check()
         self._settled = how
         self._dismiss()
@@ -316,10 +315,10 @@ class Job(Held):
             self.lost.set()
 
     async def _settle(self, tries: Tries, delay: float | None) -> None:
-        self._begin_settling(_GIVEN_BACK)
-        await self._finish(self._give_back(tries, delay))
+        self._begin_settling(_RETURNED)
+        await self._finish(self._requeue(tries, delay))
 
-    async def _give_back(self, tries: Tries, delay: float | None) -> None:
+    async def _requeue(self, tries: Tries, delay: float | None) -> None:
         """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
         store, priority = self._store, self._place.priority
         if delay is None:
@@ -331,7 +330,7 @@ class Job(Held):
         try:
             if delay is None:
                 await store.kept.write([Put(store.dead_key(priority, self.id), self.value), record], self._move)
-                logger.warning("%s is given up after %d tries: %s", self._what, tries.count, tries.error)
+                logger.warning("%s is dead-lettered after %d attempts: %s", self._what, tries.count, tries.error)
             else:
                 await self._move(
                     [Put(store.delayed_key(await store.due_ms(delay), priority, self.id), self.value), record]
@@ -367,11 +366,11 @@ class Job(Held):
             await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
 
     def _ending(self) -> Sequence[Operation]:
-        """Return what else a kind of job does when it is acknowledged or given back."""
+        """Return extra operations to apply whenever the job is settled. A hook for subclasses."""
         return ()
 
     def _outcome(self) -> Sequence[Put]:
-        """Return what a kind of job leaves behind when it is acknowledged."""
+        """Return the results to store when the job is acknowledged. A hook for subclasses."""
         return ()
 
     def _is_light(self) -> bool:
@@ -379,11 +378,11 @@ class Job(Held):
         return True
 
     async def _end(self, then: Sequence[Operation]) -> int:
-        """End the claim and do the rest, once."""
+        """Delete the claim and apply ``then``, exactly once."""
         return await self._commit([Delete(self._contender.key), *then, *self._ending()], ends_claim=True)
 
     async def _commit(self, then: Sequence[Operation], *, ends_claim: bool = False) -> int:
-        """Write under the claim's guard, retrying while the session lives: idempotent writes, or the claim's end."""
+        """Write under the claim's guard, retrying while the session lives. Must be idempotent or delete the claim."""
         attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now")
         unknown = self._doubt
         while self.session.state is not SessionState.LOST:
@@ -393,7 +392,7 @@ class Job(Held):
                     return result.revision
                 if unknown is None or not ends_claim or not await self._lease_lives():
                     break
-                return result.revision  # nobody but the earlier attempt can have ended the claim
+                return result.revision  # only the earlier attempt can have deleted the claim
             except ClientError as error:
                 if isinstance(error, OutcomeUnknownError):
                     unknown = error
@@ -416,7 +415,7 @@ class Job(Held):
         return True
 
     async def _gone(self, timeout: float) -> int | None:
-        """Return a revision at which the claim is gone; None while it is there, or nobody can tell."""
+        """Return a revision at which the claim is deleted, or None if it still exists or the read fails."""
         try:
             found = await self._client.range(self._contender.key, keys_only=True, timeout=timeout)
         except ClientError:
@@ -424,7 +423,7 @@ class Job(Held):
         return found.revision if found.first is None else None
 
     def lost_error(self) -> SessionLostError:
-        """Return an error that says that the job was lost, and why."""
+        """Return an error that explains why the job was lost."""
         if self.session.state is SessionState.LOST:
             return super().lost_error()
         return SessionLostError(f"{self._what} is lost: its claim {self.key!r} is gone")
@@ -441,7 +440,7 @@ class Job(Held):
         if self._settled:
             return
         if error is None:
-            if self._hand_in is not None and self._is_light() and self._hand_in(self):
+            if self._batch_ack is not None and self._is_light() and self._batch_ack(self):
                 self._settled = _ACKNOWLEDGED
                 self._dismiss()
             else:
@@ -453,4 +452,4 @@ class Job(Held):
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:
-            logger.warning(_NOT_GIVEN_BACK, self._what, late)
+            logger.warning(_NOT_RETURNED, self._what, late)

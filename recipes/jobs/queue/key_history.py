@@ -1,9 +1,8 @@
-"""Whether a key has ever existed, even if it has been deleted since: the store's history tells.
+"""Uses the store's history to check whether a key ever existed, even if it has since been deleted.
 
-A write whose outcome is unknown may have been carried out, and what it wrote may have been used up and deleted since.
-The key's history tells: a watch from a revision before the write gets the write as an event. That there is no such
-event shows only when a later event arrives. So a key just behind the one in question is written to cause a later event;
-that key is leased, so that it goes away in any case.
+A write with an unknown outcome may have been applied, and its key may already have been consumed and deleted. A watch
+from an earlier revision replays that write as an event. Only a later event proves that there is no such event, so a
+sentinel key is written just after the key in question. The sentinel is leased, so it is always cleaned up.
 """
 
 from __future__ import annotations
@@ -14,29 +13,29 @@ from recipes.client.client import Client
 from recipes.client.session import Session
 from recipes.errors import DeadlineExceededError
 
-ASKING_TTL = 10
-"""Seconds after which the key behind is gone if this process dies while asking."""
+SENTINEL_TTL = 10
+"""TTL of the sentinel key in seconds, in case this process dies during the check."""
 
 
-async def was_there(client: Client, key: str, *, since: int, timeout: float) -> bool:
-    """Return whether a key was there at any moment after revision ``since``.
+async def key_existed(client: Client, key: str, *, since: int, timeout: float) -> bool:
+    """Return whether a key existed at any time after revision ``since``.
 
     Args:
         client: The client.
         key: The key.
         since: A revision from before the key was first written.
-        timeout: Seconds to try.
+        timeout: Deadline in seconds.
 
     Raises:
-        CompactedError: the history since then was compacted.
-        DeadlineExceededError: the servers did not tell in time.
-        ClientError: they refused, or could not be reached.
+        CompactedError: the history after ``since`` was compacted.
+        DeadlineExceededError: the check timed out.
+        ClientError: a request was rejected or the cluster is unreachable.
     """
     try:
         async with asyncio.timeout(timeout):
             if await client.get(key, timeout=timeout) is not None:
                 return True
-            async with Session(client, ttl=ASKING_TTL) as session:
+            async with Session(client, ttl=SENTINEL_TTL) as session:
                 last = (await client.put(f"{key}/", "", lease=session, timeout=timeout)).revision
                 async with client.watch(key, range_end=f"{key}0", start_revision=since + 1, deletes=False) as events:
                     async for event in events:
@@ -44,4 +43,4 @@ async def was_there(client: Client, key: str, *, since: int, timeout: float) -> 
                             return event.key == key
                 raise AssertionError("a watch ends with an error or when it is closed")
     except TimeoutError as error:
-        raise DeadlineExceededError(f"the servers did not tell in {timeout:g} s whether {key!r} was there") from error
+        raise DeadlineExceededError(f"timed out after {timeout:g} s checking whether {key!r} existed") from error

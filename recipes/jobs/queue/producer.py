@@ -1,12 +1,12 @@
-"""Putting items into a queue exactly once, although responses get lost and requests arrive late.
+"""Enqueues items exactly once, despite lost responses and delayed requests.
 
-An item's key does not prove for long that the item was put: a consumer may finish it within milliseconds. So:
+An item's key is only short-lived proof of the put: a consumer may finish the item within milliseconds. Therefore:
 
-- every attempt is conditional on the queue's *fence* key being unchanged since a revision that was read before it;
-- after a lost response the producer writes the fence, which voids that attempt if it is still in flight. Attempts of
-  other producers that it voids too are simply repeated;
-- then the store's history shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). Only if it did
-  not is there another attempt.
+- every attempt is conditional on the queue's *fence* key being unchanged since a revision read beforehand;
+- after a lost response the producer writes the fence, which voids that attempt if it is still in flight. Other
+  producers whose attempts are voided too simply retry;
+- the store's history then shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). The producer
+  retries only if it did not.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Get, ModRevision, Put
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
-from recipes.jobs.queue.key_history import was_there
+from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = logging.getLogger("recipes.queue.producer")
@@ -31,10 +31,10 @@ class Enqueue:
 
     Args:
         store: The queue.
-        capacity: Its bound, if it has one.
-        id: The caller's name for the items, or the generated id of an earlier call that is being repeated.
-        timeout: Seconds to try.
-        result_key: Returns the key of an item's result, for a pool.
+        capacity: The queue's size limit, if any.
+        id: The caller's id for the items, or the generated id of an earlier call that is being retried.
+        timeout: Deadline in seconds.
+        result_key: For a worker pool, maps an item id to its result key.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Enqueue:
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
         puts = [Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)]
         self._traces = [] if self._result_key is None else [self._result_key(name)]
-        if self._is_named:  # the item's key does not follow from its name, but that of its tries record does
+        if self._is_named:  # a custom id determines the key of the attempt record, but not of the item
             self._marker = store.tries_key(ids[0])
             puts.append(Put(self._marker, Tries().encode()))
         else:
@@ -102,7 +102,7 @@ class Enqueue:
             since, usage = await self._read(None)
 
     async def _read(self, count: int | None) -> tuple[int, Usage | None]:
-        """Return the revision and, with a bound, the usage: a recent one if that has room for ``count`` items."""
+        """Return the revision and, for a bounded queue, its usage: cached if that has room for ``count`` items."""
         usage = None
         if self._capacity is not None and (count is None or (usage := self._capacity.recent(count)) is None):
             usage = await self._capacity.read(self._timeout)
@@ -116,17 +116,17 @@ class Enqueue:
         return found.revision if any(found.range(index).count for index in range(len(reads))) else None
 
     async def _verify(self, since: int) -> int | None:
-        """Return a later revision if an attempt after ``since`` put the items; otherwise none ever will.
+        """Return a later revision if an attempt after ``since`` put the items. Otherwise no such attempt can succeed.
 
         Raises:
-            CompactedError: it can no longer be determined.
+            CompactedError: the outcome can no longer be determined.
         """
-        # With a name, the trace may be another producer's, and this attempt may still be in flight.
+        # With a custom id, the trace may be another producer's, and this attempt may still be in flight.
         if not self._is_named and (revision := await self._find_trace()):
             return revision
         fenced = await self._client.txn(then=[Put(self._store.fence_key, "")], timeout=self._timeout)
         try:
-            found = await was_there(self._client, self._marker, since=since, timeout=self._timeout)
+            found = await key_existed(self._client, self._marker, since=since, timeout=self._timeout)
         except CompactedError:
             if revision := await self._find_trace():
                 return revision
@@ -138,8 +138,7 @@ class Enqueue:
             return await self._verify(since) is not None
         except CompactedError:
             logger.warning(
-                "queue %r: the history of item %s was compacted; if it was put and finished before, it is handed out "
-                "once more",
+                "queue %r: the history of item %s was compacted; if it was already processed, it is delivered again",
                 self._store.name,
                 name,
             )

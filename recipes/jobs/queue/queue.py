@@ -1,7 +1,7 @@
-"""A work queue: priorities, delays, claims that end with their consumer, counted tries, dead letters.
+"""A work queue with priorities, delays, leased claims, retries and dead letters.
 
-This module is the side of those who put items and oversee them; consumers are in :mod:`recipes.jobs.queue.consumer`.
-The keys, and the order in which items are handed out, are those of :mod:`recipes.jobs.queue.store`.
+This module has the producer and administration API; consumers are in :mod:`recipes.jobs.queue.consumer`.
+:mod:`recipes.jobs.queue.store` defines the delivery order.
 """
 
 from __future__ import annotations
@@ -26,36 +26,36 @@ from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD
 from recipes.jobs.queue.producer import Enqueue
-from recipes.jobs.queue.scan import Head
+from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
-from recipes.jobs.queue.worker_loop import Slots
+from recipes.jobs.queue.worker_loop import WorkerLoop
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
 
 PRIORITY_MAX = 999
-"""The last priority: three digits in the key."""
+"""The lowest priority. Keys have three digits for it."""
 
 RETRY_DELAY_SECONDS = 5.0
-"""How long an item waits after its first failure, unless told otherwise."""
+"""The default backoff after an item's first failure."""
 
 ID_BYTES_MAX = 4096
-"""The longest id: a claim repeats it eight times, and must fit into a request."""
+"""The maximum id length: a claim repeats the id eight times and must fit in one request."""
 
 DEAD_ITEMS_MAX = 100
-"""Dead letters read at once."""
+"""Maximum dead letters returned per call."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueStats:
-    """How many items are where, as of one revision.
+    """Item counts of a queue at one revision.
 
     Attributes:
-        ready: Put without a delay and not finished.
-        delayed: Put or given back with a delay and not finished, whether due or not.
-        claimed: Being worked on; each of them also counts in ``ready`` or ``delayed``.
-        dead: Given up.
-        waiting: Consumers that wait for an item.
+        ready: Unfinished items that were enqueued without a delay.
+        delayed: Unfinished items that were enqueued or requeued with a delay, whether or not they are due.
+        claimed: Items being processed. They are also counted in ``ready`` or ``delayed``.
+        dead: Dead letters.
+        waiting: Idle consumers.
     """
 
     ready: int
@@ -66,17 +66,17 @@ class QueueStats:
 
 
 class Queue:
-    """A queue of items that are each handled at least once, and by one consumer at a time.
+    """A work queue with at-least-once delivery. Each item is processed by one consumer at a time.
 
     Args:
-        client: The client; queues are below its namespace.
+        client: The client. Queues are stored under its namespace.
         name: The queue's name, without slashes.
-        max_tries: How often an item is handed out before it becomes a dead letter.
-        retry_delay: Seconds before an item is tried again after its first failure; four times as long after each
-            further one, an hour at most. 0 to try again at once.
-        keep: Seconds that dead letters are kept, at least; for ever when None.
-        max_items: The most unfinished items (waiting, delayed or claimed) that a put may leave; no limit by default.
-            Give it to every producer: the bound is not stored.
+        max_tries: The number of attempts before an item is dead-lettered.
+        retry_delay: Seconds before the first retry. The delay quadruples after each further failure, up to an hour. Use
+            0 to retry immediately.
+        keep: Minimum seconds to keep dead letters. Defaults to forever.
+        max_items: The maximum number of unfinished items (ready, delayed or claimed). Defaults to no limit. The limit
+            is not stored, so pass it to every producer.
 
     ::
 
@@ -84,10 +84,10 @@ class Queue:
         await queue.put("to ada", priority=10)
         await queue.put("a reminder", delay=3600)
 
-        async def send(job: Job) -> None:       # done when it returns, tried again after an exception
+        async def send(job: Job) -> None:       # acknowledged on return, retried on an exception
             await smtp.send(job.text)
 
-        await queue.run(send, concurrency=10)   # in another process, for as long as it lives
+        await queue.run(send, concurrency=10)   # in a worker process
     """
 
     def __init__(
@@ -107,10 +107,10 @@ class Queue:
         self._keep = keep
         self._runs = Stoppable()
         self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
-        self._head = Head(self._store)
+        self._scanner = QueueScanner(self._store)
         self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
 
-    # putting
+    # producing
 
     async def put(
         self,
@@ -121,22 +121,23 @@ class Queue:
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
-        """Put one item; return its id.
+        """Enqueue an item and return its id.
 
-        A put whose response is lost is retried, and stores the item once even if it has been handled meanwhile.
+        If the response is lost, the put is retried without creating a duplicate, even if the item was already
+        processed.
 
         Args:
-            value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.
-            priority: 0 to 999; smaller ones go first.
-            delay: Seconds before it may be handed out.
-            id: The id of an ``OutcomeUnknownError``, to repeat that call: the item is put only if it was not put then,
-                whether it is still in the queue or finished. Or a name of your own, without slashes: the item is put
-                unless one with this id is in the queue or among its dead letters.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.
+            priority: 0 to 999. Lower numbers are delivered first.
+            delay: Seconds before the item can be delivered.
+            id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call: the item is enqueued
+                only if that call did not enqueue it, even if it has finished since. Or pass your own id, without
+                slashes: the item is enqueued unless the queue or its dead letters contain that id.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue has reached ``max_items``.
-            OutcomeUnknownError: the item may or may not have been put. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the item may or may not have been enqueued. Retry safely with the error's ``id``.
         """
         (item_id,) = await self.put_many([value], priority=priority, delay=delay, id=id, timeout=timeout)
         return item_id
@@ -150,11 +151,11 @@ class Queue:
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
-        """Put items together, all or none; they keep their order. Return their ids.
+        """Enqueue several items atomically and in order. Return their ids.
 
         Args:
-            values: The items, 100 at most.
-            priority: As for :meth:`put`; likewise the others. One ``id`` is for all of them.
+            values: Up to 100 payloads.
+            priority: See :meth:`put`, also for the other arguments. One ``id`` covers the whole batch.
         """
         return await self._put(values, priority, delay, id, timeout)
 
@@ -171,28 +172,29 @@ class Queue:
         whole_number("priority", priority, least=0, most=PRIORITY_MAX)
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
         if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
-            raise ValueError(f"give a list of 1 to {BATCH_ITEMS_MAX} items to put together")
+            raise ValueError(f"expected a list of 1 to {BATCH_ITEMS_MAX} items")
         if self._capacity is not None and len(values) > self._capacity.max_items:
-            raise ValueError(f"{len(values)} items never fit into max_items={self._capacity.max_items}: put fewer")
+            raise ValueError(
+                f"a batch of {len(values)} items exceeds max_items={self._capacity.max_items}: use a smaller batch"
+            )
         if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
-            raise ValueError(f"id={id[:40]!r}...: give at most {ID_BYTES_MAX} bytes")
+            raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         return await Enqueue(self._store, self._capacity, id, seconds, result_key).run(
             list(map(to_value, values)), priority, delay
         )
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
-        """Take back an item that waits, with or without a delay; return whether there was such an item.
+        """Remove a ready or delayed item from the queue. Return whether it was found.
 
-        An item that a consumer has is left alone, and so is a dead letter. To find that an item is not there (any
-        more), the keys of those that wait are read.
+        Claimed items and dead letters are not removed. If the item does not exist, this scans the pending items' keys.
 
         Args:
-            item_id: What :meth:`put` returned.
+            item_id: The id returned by :meth:`put`.
             timeout: Deadline of each request in seconds.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; the item may or may not have been taken back.
+            OutcomeUnknownError: the response was lost; the item may or may not have been removed.
         """
         store = self._store
         while True:
@@ -208,14 +210,14 @@ class Queue:
             if await self._client.txn(when=store.is_free(place), then=removal, timeout=timeout):
                 return True
 
-    # taking
+    # consuming
 
     def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
-        """Return a consumer: ``async with`` it, then iterate over its jobs.
+        """Return a consumer. Enter it with ``async with``, then iterate over its jobs.
 
         Args:
-            ttl: Seconds after which others get its jobs when this process dies.
-            owner: Who it is, for people who look at keys; host and process id by default.
+            ttl: Seconds until the consumer's jobs are redelivered if this process dies.
+            owner: An informational name stored in claims. Defaults to the host name and process id.
         """
         return Consumer(self, self._client, ttl=ttl, owner=owner)
 
@@ -230,24 +232,24 @@ class Queue:
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Run ``handler(job)`` as a task for each item, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(job)`` for each item, until :meth:`stop`, cancellation or Ctrl-C.
 
-        An item whose handler raises is logged with its traceback and tried again later; the others go on. Servers that
-        are away are waited for, from the start on. At its end it takes no more items, and waits for the handlers under
-        way.
+        If the handler raises, the traceback is logged and the item is retried later; other items are unaffected.
+        Requests are retried while the cluster is unreachable, including at startup. On shutdown the worker stops
+        claiming items and waits for running handlers.
 
         Args:
-            handler: Handles one item, which is acknowledged when it returns.
-            concurrency: How many items are handled at a time.
-            retry_delay: As for the queue, which says it when None.
-            ttl: Seconds after which others get the items under way when this process dies.
-            owner: Who it is, for people who look at keys; host and process id by default.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
-            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
-                on a thread is left behind, and can no longer settle its job. No limit when None.
+            handler: Processes one item. The item is acknowledged when the handler returns.
+            concurrency: The maximum number of items processed concurrently.
+            retry_delay: Overrides the queue's ``retry_delay``.
+            ttl: Seconds until claimed items are redelivered if this process dies.
+            owner: An informational name stored in claims. Defaults to the host name and process id.
+            drain: Seconds to wait for running handlers on shutdown.
+            timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
+                running, but can no longer settle its job. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
 
         ::
 
@@ -264,24 +266,24 @@ class Queue:
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=ttl, owner=owner)
         try:
-            await self._runs.run(Slots([jobs], checked, concurrency).run(drain_seconds))
+            await self._runs.run(WorkerLoop([jobs], checked, concurrency).run(drain_seconds))
         finally:
             await jobs.close()
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more items, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: claim no new items and wait for running handlers.
 
-        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         self._runs.stop()
 
     async def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
-        """Take the next item out of the queue for good, None when there is none: for what may be handled at most once.
+        """Remove and return the next item, or None if there is none. Delivery is at most once.
 
         Raises:
-            OutcomeUnknownError: the answer was lost, and perhaps an item with it.
+            OutcomeUnknownError: the response was lost, and an item may have been lost with it.
         """
-        while free := (await self._head.look(timeout=in_seconds(timeout))).free:
+        while free := (await self._scanner.scan(timeout=in_seconds(timeout))).free:
             place = free[0]
             tries_key = self._store.tries_key(place.id)
             result = await self._client.txn(
@@ -296,10 +298,10 @@ class Queue:
                 return QueueItem(place.id, deleted.previous[0].value, place.priority, tries.count, tries.error)
         return None
 
-    # overseeing
+    # administration
 
     async def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
-        """Return how many items are where."""
+        """Return the number of items in each state."""
         result = await self._client.txn(
             then=[Get(self._store.base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS],
             timeout=timeout,
@@ -307,7 +309,7 @@ class Queue:
         return QueueStats(*(result.range(place).count for place in range(len(COUNTED_SEGMENTS))))
 
     async def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
-        """Return the items that were given up, by priority, 100 at most, each with its last error."""
+        """Return up to 100 dead letters in priority order, each with its last error."""
         dead = await self._client.range(self._store.base + DEAD, prefix=True, limit=DEAD_ITEMS_MAX, timeout=timeout)
         if not dead:
             return []
@@ -320,15 +322,15 @@ class Queue:
         return [replace(item, tries=tries.count, error=tries.error) for item, tries in zip(items, counted, strict=True)]
 
     async def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
-        """Put a dead letter back into the queue, at the end of its priority, with its tries forgotten.
+        """Requeue a dead letter behind the other items of its priority, and reset its attempt count.
 
         Raises:
-            NotHeldError: it is no dead letter (any more).
+            NotHeldError: the item is not a dead letter.
         """
         revision = (await self._client.range(self._store.base, timeout=timeout)).revision
         removal = Delete(self._store.dead_key(item.priority, item.id))
         move: list[Operation] = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
-        record = Put(self._store.tries_key(item.id), Tries().encode())  # keeps the id taken
+        record = Put(self._store.tries_key(item.id), Tries().encode())  # keeps the id reserved
         try:
             await self._if_dead(item, [*move, record], timeout)
         except ClientError as error:
@@ -338,14 +340,14 @@ class Queue:
             await self._if_dead(item, move, timeout)
 
     async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
-        """Put dead letters back into the queue, as :meth:`revive` does: those with these ids, or all without any.
+        """Requeue dead letters by id, like :meth:`revive`.
 
         Args:
-            ids: The items' ids.
+            ids: The items' ids. Defaults to all dead letters.
             timeout: Deadline of each request in seconds.
 
         Returns:
-            How many were put back.
+            The number of items requeued.
         """
         count = 0
         async for letter in self._client.scan(self._store.base + DEAD, timeout=timeout):
@@ -355,7 +357,7 @@ class Queue:
             try:
                 await self.revive(QueueItem(item_id, letter.value, int(priority)), timeout=timeout)
             except NotHeldError:
-                continue  # somebody else was faster
+                continue  # another client got there first
             count += 1
         return count
 
@@ -363,7 +365,7 @@ class Queue:
         """Delete a dead letter.
 
         Raises:
-            NotHeldError: it is no dead letter (any more).
+            NotHeldError: the item is not a dead letter.
         """
         keys = self._store.dead_key(item.priority, item.id), self._store.tries_key(item.id)
         await self._if_dead(item, [Delete(key) for key in keys], timeout)
@@ -371,15 +373,15 @@ class Queue:
     async def _if_dead(self, item: QueueItem, then: Sequence[Operation], timeout: float | timedelta | None) -> None:
         key = self._store.dead_key(item.priority, item.id)
         if not await self._client.txn(when=[CreateRevision(key) > 0], then=then, timeout=timeout):
-            raise NotHeldError(f"item {item.id} is no dead letter of queue {self.name!r} (any more)")
+            raise NotHeldError(f"item {item.id} is not a dead letter of queue {self.name!r}")
 
     async def hand_over(self, other: Queue, *, timeout: float | timedelta | None = None) -> int:
-        """Move the items that are due and free to the end of another queue; return how many. Their tries are forgotten.
+        """Move all due, unclaimed items to the end of another queue and reset their attempts. Return how many moved.
 
-        Each item is moved in one txn, so it is always in one of the two.
+        Each item moves atomically, so it is always in exactly one of the queues.
         """
         moved = 0
-        while free := (await self._head.look(timeout=in_seconds(timeout))).free:
+        while free := (await self._scanner.scan(timeout=in_seconds(timeout))).free:
             for place in free:
                 found = await self._client.range(place.key, timeout=timeout)
                 if found.first is None:
@@ -401,11 +403,11 @@ class Queue:
         return moved
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the queue with all items, claims and dead letters, atomically; return the number of keys removed.
+        """Atomically delete the queue with all items, claims and dead letters. Return the number of keys removed.
 
         Args:
-            force: Delete it even if consumers hold or wait for items. They keep running, but lose their current jobs.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if consumers hold or wait for items. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: consumers are running; nothing was deleted.

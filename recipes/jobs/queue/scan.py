@@ -1,12 +1,12 @@
-"""Finding the next items of a queue, without reading all those that are being worked on.
+"""Finds the next free items of a queue without reading all claimed items.
 
-Claimed items stay in their places, so the first free one stands behind them. While they are few, a look lists the
-claims and as many items. When they are many, a :class:`Bookmark` says where they end in each *lane* (a priority, or the
-delayed items). A look then only counts what stands before the bookmark, and lists only the claims made since.
+Claimed items stay in place, so the first free item comes after them. With few claims, a scan lists the claims and as
+many items. With many, a :class:`Bookmark` records where they end in each *lane* (a priority, or the delayed items). A
+scan then only counts the items before the bookmark, and lists only newer claims.
 
-A bookmark is checked at each use: the items that it takes to be claimed must be as many as the claims. If they are not,
-because an item was given back or its consumer died, everything is listed. Consumers share their bookmarks through the
-store, so that none has to catch up with what all the others have claimed since its last look.
+A bookmark is validated on each use: the number of items that it considers claimed must equal the number of claims. If
+an item was released or its consumer died, they differ and the scan lists everything. Consumers share bookmarks through
+the store, so that none has to catch up on all claims made since its last scan.
 """
 
 from __future__ import annotations
@@ -23,53 +23,54 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import ClientError
-from recipes.jobs.queue.delayed_items import OverdueIndex
+from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.store import ItemPosition, QueueStore
 
 logger = logging.getLogger("recipes.queue.head")
 
 FREE_ITEMS = 16
-"""Free items that a look is for, unless told otherwise."""
+"""The default number of free items to find per scan."""
 
 MARKED_CLAIMS_MIN = 32
-"""A lane gets a mark when it begins with so many claimed items; fewer cost less to list."""
+"""A lane gets a mark once it starts with this many claimed items. Fewer are cheaper to list."""
 
 UNMARKED_CLAIMS = 8
-"""Claimed items that are left behind a mark: producers that put at the same time may yet put something between them."""
+"""Claimed items left after a mark, because concurrent producers may still insert items between them."""
 
 LANES_MAX = 8
-"""Lanes with a mark; each is two operations of a look."""
+"""Maximum lanes with a mark. Each adds two operations to a scan."""
 
 UNSEEN_CLAIMS_MAX = 64
-"""Claims of items far back in the queue that a bookmark keeps track of; each is an operation of a look."""
+"""Maximum claims beyond the scanned range that a bookmark tracks. Each adds one operation to a scan."""
 
 RARE_REVISIONS = 32
-"""With no more revisions than these between two looks, catching up costs less than asking for a shared bookmark."""
+"""Up to this many revisions between scans, catching up is cheaper than fetching the shared bookmark."""
 
 MANY_CLAIMS = 256
-"""With more claims than these even a few revisions may bring many."""
+"""Above this many claims, even a few revisions may add many more."""
 
 SHARED_KEYS_MAX = 256
-"""A bookmark with more keys is not worth its room in the store."""
+"""A bookmark with more keys is too large to be worth sharing."""
 
 LONG_BACKLOG = 2000
-"""etcd visits every key of a range to count it, whatever the limit: from so many on a look ends its range early."""
+"""etcd visits every key of a range to count it, regardless of the limit. Above this backlog a scan narrows its range.
+"""
 
 REACH = 4
-"""Such a range covers so many times the revisions of the items that the last look read."""
+"""A narrowed range covers this multiple of the revisions spanned by the last scan's items."""
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
-    """What a look at a queue showed.
+class QueueScan:
+    """The result of scanning a queue.
 
     Attributes:
-        free: The first items that are due and that nobody works on, the next one first.
-        more: Whether there may be others behind them.
-        due_seconds: In how many seconds the next delayed item is due, None when there is none.
-        revision: As of which revision.
-        at: When the answer came, by the steady clock.
+        free: The leading items that are due and unclaimed, in delivery order.
+        more: Whether more items may follow.
+        due_seconds: Seconds until the next delayed item is due, or None if there is none.
+        revision: The revision of the scan.
+        at: When the response arrived, on the monotonic clock.
     """
 
     free: list[ItemPosition]
@@ -81,13 +82,13 @@ class Outlook:
 
 @dataclass(frozen=True, slots=True)
 class Bookmark:
-    """Which items were claimed at a revision; the default knows nothing.
+    """The items that were claimed at a revision. Empty by default.
 
     Attributes:
-        revision: As of when.
-        marks: By the prefix of a lane, the key before which all its items were claimed.
+        revision: The revision that the bookmark describes.
+        marks: Maps a lane's prefix to the key before which all its items were claimed.
         loose: The keys of the other claimed items at the head of the queue.
-        unseen: The ids of claimed items further back than the look went.
+        unseen: The ids of claimed items beyond the scanned range.
     """
 
     revision: int = 0
@@ -96,13 +97,13 @@ class Bookmark:
     unseen: tuple[str, ...] = ()
 
     def encode(self) -> str:
-        """Return the record."""
+        """Return the bookmark as JSON."""
         marks = list(self.marks.values())
         return json.dumps({"revision": self.revision, "marks": marks, "loose": [*self.loose], "unseen": self.unseen})
 
     @classmethod
     def decode(cls, item: KeyValue | None, store: QueueStore) -> Bookmark:
-        """Read the record; one that cannot be read counts as none."""
+        """Parse a stored bookmark. An invalid one is treated as empty."""
         if item is None:
             return cls()
         try:
@@ -115,7 +116,7 @@ class Bookmark:
                 tuple(map(str, record["unseen"][:UNSEEN_CLAIMS_MAX])),
             )
         except (ValueError, KeyError, TypeError) as error:
-            logger.warning("%s is not readable, and left out: %r", item.key, error)
+            logger.warning("ignoring invalid bookmark %s: %r", item.key, error)
             return cls()
 
 
@@ -127,20 +128,20 @@ class _Listing:
     more: bool
 
 
-class Head:
-    """The head of a queue, as one process reads it. Several tasks may look at a time."""
+class QueueScanner:
+    """Scans the head of a queue for one process. Safe for concurrent tasks."""
 
     def __init__(self, store: QueueStore) -> None:
         self._store = store
         self._bookmark = Bookmark()
-        self._overdue = OverdueIndex(store)
+        self._overdue = DelayedItemIndex(store)
         self._falls_behind = True
         self._worth_sharing = False
         self._claims_listed = self._claims_new = 0
         self._horizon = ""
 
-    async def look(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None) -> Outlook:
-        """Find about so many of the items that are due and free; none only if there are none."""
+    async def scan(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None) -> QueueScan:
+        """Find about ``wanted`` items that are due and free. The result is empty only if there are none."""
         store, bookmark = self._store, self._bookmark
         if bookmark.marks and self._falls_behind:
             shared = Bookmark.decode(await store.client.get(store.bookmark_key, timeout=timeout), store)
@@ -159,14 +160,14 @@ class Head:
             except ClientError as error:
                 if error.message != TooManyOperationsError.message or not bookmark.marks:
                     raise
-                bookmark = Bookmark()  # these servers allow fewer than is usual
+                bookmark = Bookmark()  # the server's operation limit is below the default
                 continue
-            answers = map(result.range, range(len(result.responses)))
-            claims = next(answers)
-            ranges = [next(answers) for _ in gaps]
-            marked = {lane: next(answers).count for lane in bookmark.marks}
-            known = {item_id for item_id in bookmark.unseen if next(answers).count}
-            total = next(answers, claims).count
+            responses = map(result.range, range(len(result.responses)))
+            claims = next(responses)
+            ranges = [next(responses) for _ in gaps]
+            marked = {lane: next(responses).count for lane in bookmark.marks}
+            known = {item_id for item_id in bookmark.unseen if next(responses).count}
+            total = next(responses, claims).count
 
             known.update(id_in(claim.key) for claim in claims)
             claimed = known.union(map(id_in, bookmark.loose))
@@ -174,7 +175,7 @@ class Head:
                 _Listing(keys_of(found), found.more or (ends_early and found is ranges[-1])) for found in ranges
             ]
             for (start, end), listing in zip(self._gaps(bookmark), listings, strict=True):
-                if listing.more:  # what was not read counts as still claimed: a claim left out could hide a free item
+                if listing.more:  # treat unread items as still claimed: omitting a claim could hide a free item
                     last = max(listing.keys, default=start)
                     known.update(id_in(key) for key in bookmark.loose if last <= key < end)
             keys = [key for listing in listings for key in listing.keys]
@@ -182,12 +183,12 @@ class Head:
             if sum(marked.values()) + len(listed | known) != total and bookmark.marks:
                 bookmark, limit = Bookmark(), total + wanted
                 continue
-            outlook = await self._outlook(listings, claimed, result.revision, timeout)
-            if outlook.more and len(outlook.free) <= wanted // 2:
+            scan = await self._collect(listings, claimed, result.revision, timeout)
+            if scan.more and len(scan.free) <= wanted // 2:
                 if ends_early and not ranges[-1].more:
                     horizon = ""
                     continue
-                if limit < len(claimed) + wanted or not outlook.free:
+                if limit < len(claimed) + wanted or not scan.free:
                     limit = max(len(claimed) + wanted, 2 * limit)
                     continue
             marks = {lane: key for lane, key in bookmark.marks.items() if marked[lane]}
@@ -196,15 +197,15 @@ class Head:
             self._worth_sharing = self._falls_behind and len(claims) >= UNMARKED_CLAIMS
             self._claims_listed, self._claims_new = len(listed), len(claims) if bookmark.marks else 0
             self._horizon = self._reach(ranges[-1]) if ends_early or ranges[-1].count > LONG_BACKLOG else ""
-            return outlook
+            return scan
 
     def to_share(self) -> Bookmark | None:
-        """Return the bookmark, once, if it spares others work."""
+        """Return the bookmark, once, if sharing it would save other consumers work."""
         bookmark, worth, self._worth_sharing = self._bookmark, self._worth_sharing, False
         return bookmark if worth and bookmark.marks and len(bookmark.loose) <= SHARED_KEYS_MAX else None
 
     def _gaps(self, bookmark: Bookmark) -> list[tuple[str, str]]:
-        """Return the ranges of items' keys that are before no mark: that of the delayed items, then the others."""
+        """Return the key ranges not covered by a mark: first the delayed range, then the ready ranges."""
         base = self._store.base
         delayed, start = base + DELAYED, base + READY
         gaps = [(bookmark.marks.get(delayed, delayed), segment_end(base + DELAYED))]
@@ -226,10 +227,10 @@ class Head:
             Get(claims, prefix=True, count_only=True),
         ]
 
-    async def _outlook(
+    async def _collect(
         self, listings: list[_Listing], claimed: set[str], revision: int, timeout: float | None
-    ) -> Outlook:
-        """Return the free items of listings, as far as no item that was not listed can stand between them."""
+    ) -> QueueScan:
+        """Return the listed free items, up to the first position where an unlisted item could come first."""
         delayed = self._free(listings[0], claimed)
         time_ms = await self._store.due_ms(0) if delayed or listings[0].more else 0
         due = [place for place in delayed if place.position <= time_ms]
@@ -249,7 +250,7 @@ class Head:
             free = []
         elif unfinished and due:
             free = free[: free.index(min(map(max, unfinished))) + 1]
-        return Outlook(free, bool(unfinished), later, revision, now())
+        return QueueScan(free, bool(unfinished), later, revision, now())
 
     def _free(self, listing: _Listing, claimed: set[str]) -> list[ItemPosition]:
         place = self._store.place
@@ -259,7 +260,7 @@ class Head:
     def _advanced(
         self, marks: dict[str, str], keys: list[str], claimed: set[str], unseen: tuple[str, ...], revision: int
     ) -> Bookmark:
-        """Return a bookmark with the marks moved over the claimed items that follow them."""
+        """Return a bookmark with each mark advanced past the claimed items that follow it."""
         if len(unseen) > UNSEEN_CLAIMS_MAX or not (marks or len(claimed) >= MARKED_CLAIMS_MIN):
             return Bookmark()
         loose = {key for key in keys if id_in(key) in claimed}
@@ -272,22 +273,22 @@ class Head:
         return Bookmark(revision, marks, frozenset(loose), unseen) if marks else Bookmark()
 
     def _reach(self, found: RangeResult) -> str:
-        """Return a key up to which the next look will probably find enough; empty if there is no telling."""
+        """Return a range end within which the next scan will probably find enough items, or "" if unknown."""
         first, last = (self._store.place(found[end].key, 0) if found else None for end in (len(found) // 2, -1))
         if first is None or last is None or first.priority != last.priority:
             return ""
-        revisions = 2 * (last.position - first.position + 1)  # by the later half: an old item may linger at the head
+        revisions = 2 * (last.position - first.position + 1)  # use the later half: an old item may linger at the head
         return self._store.ready_key(last.priority, last.position + REACH * revisions, "")
 
 
 class QueueLike(Protocol):
-    """A queue, as far as its consumers need to know it."""
+    """The part of a queue that consumers need."""
 
     _store: QueueStore
-    _head: Head
+    _scanner: QueueScanner
 
 
 def keys_of(found: RangeResult) -> dict[str, int]:
-    """Return the keys of a range with their create revisions. Hot: no object is made for a key."""
+    """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
     cut = found._cut
     return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}

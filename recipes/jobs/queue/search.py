@@ -1,8 +1,8 @@
-"""Finding an item of a queue by its id.
+"""Finds a queue item by id.
 
-Keys are in the order in which items are handed out, and nothing lists them by id. An item is looked for where its id
-says that it was put, then among the keys that were written together with the record of its tries (an item with a name,
-or one that waits for its next try), and only then among all that it could be.
+Keys sort in delivery order, and there is no index by id. The search first tries the original key encoded in the id,
+then the keys written in the same txn as the attempt record (items with a custom id or a pending retry), and only then
+all possible keys.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from recipes.jobs.queue.keys import DEAD, DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.store import ItemPosition, Origin, QueueStore, Tries
 
 PAGE_KEYS = 5000
-"""Keys read at once."""
+"""Keys read per request."""
 
 
 class Search:
-    """Looks for one item, as of one revision, so that an item which moves meanwhile is not missed.
+    """Searches for one item at a fixed revision, so that an item that moves concurrently is not missed.
 
     Args:
         store: The queue.
         item_id: The item's id.
-        revision: As of when; as of :meth:`begin` when 0.
+        revision: The revision to read at. With 0, :meth:`begin` uses the current one.
         timeout: Deadline of each request in seconds.
 
     Attributes:
-        origin: What the id says, None for a name.
-        tries: The item's record; it has none while its ``mod_revision`` is 0.
-        claimed: Whether a consumer has the item.
-        unmoved: The item, if it is where its id says.
+        origin: The position encoded in the id, or None for a custom id.
+        tries: The item's attempt record. Its ``mod_revision`` is 0 if none is stored.
+        claimed: Whether a consumer holds the item.
+        unmoved: The item, if it is still at its original key.
     """
 
     def __init__(self, store: QueueStore, item_id: str, revision: int = 0, timeout: float | None = None) -> None:
@@ -40,13 +40,13 @@ class Search:
         self._id = item_id
         self._revision = revision
         self._timeout = timeout
-        self.origin = Origin.of(item_id) or Origin.of(item_id.rpartition("-")[0])  # one of several put together
+        self.origin = Origin.of(item_id) or Origin.of(item_id.rpartition("-")[0])  # an item of a batch
         self.tries = Tries()
         self.claimed = False
         self.unmoved: KeyValue | None = None
 
     async def begin(self) -> None:
-        """Read the keys that follow from the id."""
+        """Read the keys that can be derived from the id."""
         store, revision = self._store, self._revision
         reads = [Get(key, revision=revision) for key in (store.tries_key(self._id), store.claim_key(self._id))]
         if self.origin is not None:
@@ -57,10 +57,10 @@ class Search:
         self.unmoved = None if self.origin is None else result.range(2).first
 
     async def place(self) -> ItemPosition | None:
-        """Return where the item stands, None if it is not in the queue."""
+        """Return the item's position, or None if it is not in the queue."""
         store, origin, written = self._store, self.origin, self.tries.mod_revision
         ready = self._part(READY if origin is None else f"{READY}{origin.priority:03d}/")
-        # Only where it was put first can a delayed item be without a record.
+        # A delayed item without an attempt record can only be at its original key.
         parts = [ready] if origin is not None and not written else [self._part(DELAYED), ready]
         if written:
             parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
@@ -90,7 +90,7 @@ class Search:
 
 
 async def find_key(client: Client, where: Get, item_id: str, timeout: float | None = None) -> KeyValue | None:
-    """Return the first key of a range that is about an item, without its value; the range is read in pages."""
+    """Page through a range and return the first key that belongs to an item, without its value."""
     where = replace(where, keys_only=True, limit=PAGE_KEYS)
     while True:
         result = await client.txn(then=[where], timeout=timeout)

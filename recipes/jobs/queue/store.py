@@ -1,25 +1,22 @@
-"""What a queue keeps in the store: the keys of its items, their order, and what there is to watch.
+"""A queue's storage: its keys, the delivery order, and the watch for new items.
 
-Keys, below ``queues/<name>/``:
+Keys, under ``queues/<name>/``:
 
-- ``ready/<priority>/<revision>/<id>``: an item, its value as it was put; the revision is one that the producer had just
-  read, so whoever puts after another has finished stands behind it, and no clock is involved;
-- ``delayed/<due>/<priority>/<id>``: an item that is not to be handed out before ``due``, in ms since 1970 by the
-  servers' time;
-- ``claims/<id>``: who is working on the item, leased: when the consumer dies, the item is free again;
-- ``tries/<id>``: how often the item was handed out, what went wrong last, and whether that attempt is unsettled;
-- ``dead/<priority>/<id>``: an item that was tried often enough;
-- ``waiting/..``: the consumers that found nothing or too many rivals, in line
-  (:mod:`recipes.jobs.queue.idle_consumers`);
-- ``skip``: where the claimed items end, leased, only when they are many (:mod:`recipes.jobs.queue.scan`);
-- ``admitted/..``: two counters of producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
-- ``voided/<lease>``: leased, of a consumer that lost the answer to a claim (:mod:`recipes.jobs.queue.claims`);
-- ``voided/puts``: the fence, written by a producer that lost the response to a put
-  (:mod:`recipes.jobs.queue.producer`).
+- ``ready/<priority>/<revision>/<id>``: an item's payload. The producer has just read the revision, so sequential puts
+  keep their order without relying on a clock;
+- ``delayed/<due>/<priority>/<id>``: an item that is not delivered before ``due``, in Unix milliseconds of server time;
+- ``claims/<id>``: the consumer that holds the item; leased, so the item is released if the consumer dies;
+- ``tries/<id>``: the item's attempt count, its last error, and whether the last attempt is unsettled;
+- ``dead/<priority>/<id>``: a dead letter;
+- ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
+- ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
+- ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
+- ``voided/<lease>``: the leased fence of a consumer that lost a claim's response (:mod:`recipes.jobs.queue.claims`);
+- ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
 
-An item stays in its place while it is worked on. So nothing has to move it back when a consumer dies, and nothing has
-to run in the background: consumers look for items that are due and free. Of those the smallest priority number goes
-first, then what was delayed and has been due the longest, then what was put first.
+A claimed item stays in place, so no background process has to requeue it when its consumer dies: consumers scan for
+items that are due and unclaimed. The delivery order is lowest priority number first, then delayed items by due time,
+then FIFO.
 """
 
 from __future__ import annotations
@@ -61,21 +58,20 @@ logger = logging.getLogger("recipes.queue.store")
 _READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYED, CLAIMS))
 
 ID_BYTES = 8
-"""Random bytes in an item's id."""
+"""Random bytes in an item id."""
 
 ERROR_CHARS_MAX = 1000
-"""What is kept of the text of an error."""
+"""Maximum stored length of an error message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where an item was put first. The id that the library gives an item says so, which makes its key known to whoever
-    puts it again.
+    """An item's original position. Generated ids encode it, so that a retried put can derive the item's key.
 
     Attributes:
         priority: The item's priority.
-        revision: A revision of the store from just before.
-        due_ms: When the item was to be handed out, 0 for at once.
+        revision: A store revision from just before the put.
+        due_ms: When the item was due, or 0 if it had no delay.
     """
 
     priority: int
@@ -83,7 +79,7 @@ class Origin:
     due_ms: int = 0
 
     def new_id(self) -> str:
-        """Return an id that no other item has.
+        """Return a new unique id.
 
         >>> Origin.of(Origin(100, 77).new_id())
         Origin(priority=100, revision=77, due_ms=0)
@@ -92,7 +88,7 @@ class Origin:
 
     @classmethod
     def of(cls, item_id: str) -> Origin | None:
-        """Return what an id says, None when it is one of the caller's own making."""
+        """Parse a generated id. Return None for a custom id."""
         parts = _ID.fullmatch(item_id)
         return None if parts is None else cls(int(parts[1]), int(parts[2], 16), int(parts[3], 16))
 
@@ -101,15 +97,15 @@ _ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{
 
 
 class ItemPosition(NamedTuple):
-    """Where an item stands; places compare in the order in which items are handed out.
+    """An item's position in the queue. Positions sort in delivery order.
 
     Attributes:
         priority: The item's priority.
-        undelayed: Whether it was put without a delay; those that were delayed and are due go first.
-        position: When it became due, or the revision at which it was put.
+        undelayed: Whether the item had no delay. Delayed items that are due go first.
+        position: The due time, or the revision at which the item was enqueued.
         id: The item's id.
-        key: Its key, relative to the client's namespace.
-        create_revision: That of its key.
+        key: The item's key, relative to the client's namespace.
+        create_revision: The create revision of the key.
     """
 
     priority: int
@@ -122,14 +118,14 @@ class ItemPosition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tries:
-    """How often an item was handed out.
+    """An item's attempt record.
 
     Attributes:
-        count: How often.
-        error: What went wrong last.
-        mod_revision: That of the record, 0 when there is none.
-        running: Whether the last attempt was never settled. Without a claim this means that its consumer died.
-        dead_at: When the item became a dead letter, in Unix seconds on its consumer's clock; 0 if that is unknown.
+        count: The number of deliveries.
+        error: The last error.
+        mod_revision: The record's mod revision, or 0 if none is stored.
+        running: Whether the last attempt is unsettled. Without a claim, this means that its consumer died.
+        dead_at: When the item was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
     """
 
     count: int = 0
@@ -139,7 +135,7 @@ class Tries:
     dead_at: int = 0
 
     def encode(self) -> str:
-        """Return the record."""
+        """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
         if self.dead_at:
             record["dead_at"] = self.dead_at
@@ -147,7 +143,7 @@ class Tries:
 
     @classmethod
     def decode(cls, item: KeyValue | None) -> Tries:
-        """Read the record; one that cannot be read counts as none, since the item matters more."""
+        """Parse a record. An invalid one is treated as empty, so that the item is still delivered."""
         if item is None:
             return cls()
         try:
@@ -155,24 +151,24 @@ class Tries:
             count, error_text = int(record["tries"]), str(record["error"])
             return cls(count, error_text, item.mod_revision, "running" in record, int(record.get("dead_at", 0)))
         except (ValueError, KeyError, TypeError, OverflowError) as error:
-            logger.warning("%s is not readable, counting from 0: %r", item.key, error)
+            logger.warning("invalid attempt record %s, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
 
 
 class QueueStore:
-    """The keys of one queue, for its producers and its consumers.
+    """The keys and settings of one queue, shared by its producers and consumers.
 
     Args:
         client: The client.
         name: The queue's name.
-        max_tries: How often an item is handed out before it becomes a dead letter.
-        retry_delay: Seconds before an item is tried again after its first failure.
-        keep: Seconds that dead letters are kept; for ever when None.
+        max_tries: The number of attempts before an item is dead-lettered.
+        retry_delay: Seconds before the first retry.
+        keep: Seconds to keep dead letters, or None for forever.
 
     Attributes:
-        base: What all keys of the queue begin with.
-        kept: Writes what lasts as long as the queue keeps what is over.
-        bookmark_key: Where consumers share how far items are claimed.
+        base: The queue's key prefix.
+        kept: Writes keys that expire after ``keep``.
+        bookmark_key: The key of the consumers' shared bookmark.
         fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
     """
@@ -191,17 +187,17 @@ class QueueStore:
     # keys
 
     def origin_key(self, origin: Origin, item_id: str) -> str:
-        """Return the key under which an item is put first."""
+        """Return the key at which an item is first stored."""
         if origin.due_ms:
             return self.delayed_key(origin.due_ms, origin.priority, item_id)
         return self.ready_key(origin.priority, origin.revision, item_id)
 
     def ready_key(self, priority: int, revision: int, item_id: str) -> str:
-        """Return the key of an item that may be handed out at once."""
+        """Return the key of a ready item."""
         return f"{self.base}{READY}{priority:03d}/{revision:016d}/{item_id}"
 
     def delayed_key(self, due_ms: int, priority: int, item_id: str) -> str:
-        """Return the key of an item that has to wait."""
+        """Return the key of a delayed item."""
         return f"{self.base}{DELAYED}{due_ms:014d}/{priority:03d}/{item_id}"
 
     def dead_key(self, priority: int, item_id: str) -> str:
@@ -209,28 +205,28 @@ class QueueStore:
         return f"{self.base}{DEAD}{priority:03d}/{item_id}"
 
     def claim_key(self, item_id: str) -> str:
-        """Return the key that says who works on an item."""
+        """Return the key of an item's claim."""
         return f"{self.base}{CLAIMS}{item_id}"
 
     def tries_key(self, item_id: str) -> str:
-        """Return the key that counts an item's tries."""
+        """Return the key of an item's attempt record."""
         return f"{self.base}{TRIES}{item_id}"
 
     async def due_ms(self, delay: float) -> int:
-        """Return when a delay that begins now is over, by the servers' time."""
+        """Return the server time, in Unix milliseconds, ``delay`` seconds from now."""
         return int((await servers_now(self.client) + delay) * 1000)
 
     def voided_key(self, lease_id: int) -> str:
-        """Return the key by which a consumer voids its claims that are still on their way."""
+        """Return the key that fences a consumer's in-flight claims."""
         return f"{self.base}{VOIDED}{lease_id:x}"
 
     def lane(self, key: str) -> str:
-        """Return the prefix that an item's key shares with those of its priority, or with all delayed ones."""
+        """Return the prefix of an item's lane: its priority, or all delayed items."""
         cut = len(self.base)
         return key[: cut + len(f"{READY}000/" if key.startswith(READY, cut) else DELAYED)]
 
     def place(self, key: str, create_revision: int) -> ItemPosition | None:
-        """Return where the item with a key stands; None if it is no key of an item."""
+        """Return the position encoded in a key, or None if it is not an item key."""
         try:
             kind, first, second, item_id = key[len(self.base) :].split("/")
             if not item_id:
@@ -239,24 +235,24 @@ class QueueStore:
                 return ItemPosition(int(first), True, int(second), item_id, key, create_revision)
             return ItemPosition(int(second), False, int(first), item_id, key, create_revision)
         except ValueError:
-            if not key.endswith("/"):  # else somebody asks for the item's history: recipes.jobs.queue.key_history
-                logger.warning("queue %r: %r is no key of an item; left out", self.name, key)
+            if not key.endswith("/"):  # otherwise it is a sentinel: recipes.jobs.queue.key_history
+                logger.warning("queue %r: %r is not an item key and is ignored", self.name, key)
             return None
 
     def is_free(self, place: ItemPosition) -> list[Compare]:
-        """Return the conditions that an item is still there, and that nobody works on it."""
+        """Return the conditions that an item still exists and is unclaimed."""
         return [CreateRevision(place.key) == place.create_revision, CreateRevision(self.claim_key(place.id)) == 0]
 
 
-class Arrivals(WatchSink):
-    """Watches a queue for reasons to look at it: new items, claims that ended without their item.
+class QueueWatcher(WatchSink):
+    """Watches a queue for events that require a scan: new items and released claims.
 
-    Events come in whole revisions, so a claim that ended together with its item, which is an acknowledgement, is told
-    from one that ended alone, which leaves the item free.
+    Events arrive in whole revisions. That distinguishes an acknowledgement, which deletes a claim together with its
+    item, from a release, which deletes only the claim.
 
     Attributes:
-        changed: Set when there is a reason.
-        error: Why the watch ended, if the servers refused it.
+        changed: Set when a scan is needed.
+        error: The error, if the server rejected the watch.
     """
 
     def __init__(self, client: Client, base: str) -> None:
@@ -271,7 +267,7 @@ class Arrivals(WatchSink):
         self.error: ClientError | None = None
 
     def follow(self, revision: int) -> None:
-        """Watch from a revision on, unless the queue is watched already."""
+        """Start watching at ``revision``, unless the watch is already running."""
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._start, self._end, progress=True)
             self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
@@ -282,12 +278,12 @@ class Arrivals(WatchSink):
             self._subscription.close()
 
     def session_changed(self, state: SessionState) -> None:
-        """The end of the consumer's session is a reason too."""
+        """Wake the consumer when its session is lost."""
         if state is SessionState.LOST:
             self.changed.set()
 
     def on_resumed(self) -> None:
-        self.changed.set()  # servers may forget deletions that were compacted meanwhile (etcd #18089)
+        self.changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         unclaimed: set[bytes] = set()

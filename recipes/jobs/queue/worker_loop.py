@@ -1,11 +1,11 @@
-"""Keeping the slots of a worker busy: the loop of ``Queue.run`` and ``Work.run``.
+"""The worker loop behind ``Queue.run`` and ``Work.run``.
 
-One task talks to the servers, a *round* at a time. A round acknowledges the jobs whose handlers have returned, and in
-the same txn claims items for their slots and all other idle ones. So a worker never has more jobs than slots, and the
-busier it is, the fewer requests a job takes.
+One task sends all requests, one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims
+items for every free slot. So a worker never holds more jobs than it has slots, and needs fewer requests per job as load
+rises.
 
-An acknowledgement that no round takes soon, or whose round fails, is sent by itself as ``Job.ack`` does. A queue that
-has nothing, or too many rivals, is left alone until the worker's turn in the line of its consumers has come.
+An acknowledgement that no round picks up soon, or whose round fails, is sent separately, like ``Job.ack``. A queue that
+is empty or heavily contended is skipped until the worker reaches the head of its wait list.
 
 A job whose previous worker died runs alone in the process (:mod:`recipes._core.crash_isolation`).
 """
@@ -27,26 +27,26 @@ from recipes.client.session import Attempts, Session
 from recipes.client.txn import Txn
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, may_have_written
 from recipes.jobs.queue.claims import Claimed
-from recipes.jobs.queue.consumer import Consumer, Setbacks, give_back
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.scan import Outlook
+from recipes.jobs.queue.scan import QueueScan
 
 logger = logging.getLogger("recipes.queue.slots")
 
 ACK_WAIT_SECONDS = 0.5
-"""An acknowledgement that has waited so long for a round is sent by itself."""
+"""How long an acknowledgement waits for a round before it is sent separately."""
 
 QUICK_SECONDS = 0.02
-"""Workers whose jobs take less than this mostly compete. Those that were crowded out come back one in so long."""
+"""Jobs shorter than this mostly cause contention. Workers that were crowded out return one per this interval."""
 
 
 class _Source:
-    """A queue that a worker takes from.
+    """A queue that a worker consumes.
 
     Attributes:
-        awake: Whether it is worth a try.
-        in_line: Whether a task waits for the worker's turn.
-        news: What that task saw when its turn came.
+        awake: Whether to try claiming from it.
+        in_line: Whether a task is waiting in its wait list.
+        news: The scan that this task made on reaching the head of the list.
     """
 
     def __init__(self, consumer: Consumer) -> None:
@@ -55,20 +55,20 @@ class _Source:
         self.claimer.isolates = True
         self.awake = True
         self.in_line = False
-        self.news: Outlook | None = None
+        self.news: QueueScan | None = None
 
 
-class Slots:
-    """Runs a handler for the jobs of some queues, so many at a time.
+class WorkerLoop:
+    """Runs a handler on the jobs of one or more queues, with bounded concurrency.
 
     Args:
-        consumers: Where jobs come from; a queue goes before those that follow it.
-        handler: Handles one job.
-        concurrency: How many slots there are.
-        prepare: Called before the handler; if it fails it gives the job back, and its error counts as a round's.
+        consumers: The job sources, in priority order.
+        handler: Processes one job.
+        concurrency: The number of slots.
+        prepare: Called before the handler. On failure it must release the job; the next round raises its error.
 
     Attributes:
-        txns: The acknowledgements of the present round.
+        txns: The acknowledgements of the current round.
     """
 
     def __init__(
@@ -83,12 +83,12 @@ class Slots:
         self._handler = handler
         self._prepare = prepare
         self._concurrency = concurrency
-        # A job that has a slot is in one of these three.
+        # A job that occupies a slot is in one of these three.
         self._running: dict[asyncio.Task[None], Job] = {}
         self._finished: list[Job] = []
         self._carried: list[Job] = []
         self.txns: list[Txn] = []
-        self._suspects: set[Job] = set()  # those of the running jobs that wait for their turn
+        self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = False
         self._waiters: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
@@ -96,13 +96,13 @@ class Slots:
         self._finished_at = 0.0
         self._jobs_are_quick = False
         self._stopped = False
-        self._error: Exception | None = None  # of another task, for the next round to raise
+        self._error: Exception | None = None  # from another task, raised by the next round
 
     async def run(self, drain: float) -> None:
-        """Handle jobs until cancelled; then give those under way ``drain`` seconds.
+        """Process jobs until cancelled, then wait up to ``drain`` seconds for running handlers.
 
         Raises:
-            ClientError: the servers refused for good.
+            ClientError: a permanent error occurred.
         """
         with worker_loop(self._is_busy):
             try:
@@ -111,14 +111,14 @@ class Slots:
                 self._stopped = True
                 if self._timer is not None:
                     self._timer.cancel()
-                self.failed(OutcomeUnknownError(Code.CANCELLED, "the worker was stopped before the answer came"))
+                self.failed(OutcomeUnknownError(Code.CANCELLED, "the worker was stopped before the response arrived"))
                 self._send_alone(self._finished)
                 await drain_jobs(self._running, drain)
 
     # rounds
 
     async def _rounds(self) -> None:
-        setbacks = Setbacks(self._sources[-1].consumer)
+        backoff = ErrorBackoff(self._sources[-1].consumer)
         try:
             while True:
                 self._changed.clear()
@@ -130,11 +130,11 @@ class Slots:
                 except (SessionLostError, ClientError) as error:
                     self._claiming = False
                     self._send_alone(self._carried)
-                    await setbacks.wait_out(error)
+                    await backoff.wait_out(error)
                     continue
                 self._claiming = False
                 if busy:
-                    setbacks.reset()
+                    backoff.reset()
                 else:
                     await (self._changed.wait() if may_claim else asyncio.sleep(POLL_SECONDS))
         finally:
@@ -164,7 +164,7 @@ class Slots:
                 try:
                     await shielded(self._claim(source, session, taken))
                 except BaseException:
-                    await shielded(give_back([*taken]))
+                    await shielded(release_jobs([*taken]))
                     raise
                 for job, claimed in taken.items():
                     if claimed.is_suspect:
@@ -188,7 +188,7 @@ class Slots:
             claimer.candidates.untried = False
         wanted = self._wanted(source)
         if not claimer.candidates.suffice(wanted):
-            await claimer.look(wanted)
+            await claimer.scan(wanted)
         return bool(claimer.candidates.free)
 
     def _wanted(self, source: _Source) -> int:
@@ -198,14 +198,14 @@ class Slots:
         claimer, before = source.claimer, self._sources[: self._sources.index(source)]
         await self._load(claimer.jobs_max)
         wanted = min(claimer.jobs_max, self._concurrency - len(self._running) - len(self._finished))
-        if wanted <= 0:  # acknowledgements that went by themselves keep their slots until they are answered
+        if wanted <= 0:  # separately sent acknowledgements occupy their slots until they complete
             self._send_alone(self._carried)
             return
         claimed = await claimer.claim(session, wanted, self, [other.claimer for other in before])
         if claimed is None:
             for other in before:
                 other.awake = True
-                other.claimer.candidates.doubt()
+                other.claimer.candidates.invalidate()
         else:
             taken.update((source.consumer._job(one, session), one) for one in claimed)
 
@@ -248,9 +248,9 @@ class Slots:
     def _ended(self, task: asyncio.Task[None]) -> None:
         job = self._running.pop(task, None)
         if job is not None:
-            if not job._is_acknowledged:  # it may be free again, before all that is remembered
+            if not job._is_acknowledged:  # it may be free again, ahead of all cached candidates
                 for source in self._sources:
-                    source.claimer.candidates.doubt()
+                    source.claimer.candidates.invalidate()
             self._changed.set()
 
     def _start_alone(self, job: Job, source: _Source, claimed: Claimed) -> None:
@@ -265,7 +265,7 @@ class Slots:
                 await asyncio.sleep(POLL_SECONDS)
             self._suspects.remove(job)
             if not suspect.is_started:
-                await give_back([job])
+                await release_jobs([job])
             elif await source.claimer.start(job.session, claimed):
                 logger.info("%r runs alone: the worker of its previous attempt died", job)
                 await self._handle(job)
@@ -285,10 +285,10 @@ class Slots:
         began = now()
         await self._handler(job)
         self._jobs_are_quick = now() - began < QUICK_SECONDS
-        job._hand_in = self._hand_in  # only now: a handler may leave an `async with job` of its own, and go on
+        job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
 
-    def _hand_in(self, job: Job) -> bool:
-        """Take over the acknowledgement of the calling task's job; return False if there are no more rounds."""
+    def _batch_ack(self, job: Job) -> bool:
+        """Batch the acknowledgement of the calling task's job. Return False if the loop has stopped."""
         task = asyncio.current_task()
         if self._stopped or task is None:
             return False
@@ -304,7 +304,7 @@ class Slots:
     # acknowledgements
 
     async def _load(self, most: int) -> None:
-        """Make finished jobs part of this round."""
+        """Add up to ``most`` finished jobs to this round."""
         self._carried, self._finished = self._finished[:most], self._finished[most:]
         self._finished_at = now()
         self.txns = [await job._ack_txn() for job in self._carried]
@@ -318,18 +318,18 @@ class Slots:
         except ClientError as error:
             self.failed(error)
         else:
-            self.answered([bool(answer) for answer in result.responses])
+            self.completed([bool(response) for response in result.responses])
 
-    def answered(self, succeeded: Sequence[bool]) -> None:
-        """End the jobs of this round."""
-        for job, was_held in zip(self._carried, succeeded, strict=False):  # none are left after the end of run()
+    def completed(self, succeeded: Sequence[bool]) -> None:
+        """Complete the jobs acknowledged in this round."""
+        for job, was_held in zip(self._carried, succeeded, strict=False):  # empty once run() has returned
             job.lost.set()
             if not was_held:
                 logger.warning("%s", job.lost_error())
         self._carried = []
 
     def failed(self, error: ClientError) -> None:
-        """Let each job of this round find out for itself."""
+        """Fall back to acknowledging each job of this round separately."""
         doubt = OutcomeUnknownError(error.code, error.message) if may_have_written(error) else None
         self._send_alone(self._carried, doubt)
 
@@ -341,7 +341,7 @@ class Slots:
             self._timer = asyncio.get_running_loop().call_later(left, self._send_overdue)
 
     def _send_alone(self, jobs: list[Job], doubt: OutcomeUnknownError | None = None) -> None:
-        """Empty a list of finished jobs: each is acknowledged by a task of its own."""
+        """Acknowledge each job in its own task, and clear the list."""
         for job in jobs:
             self._start(job, _ack(job, doubt))
         jobs.clear()

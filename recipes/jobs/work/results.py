@@ -1,7 +1,7 @@
-"""What has become of a job of a pool, for those who wait for its result.
+"""Tracks a pool job for callers that wait for its result.
 
-A job that has no result yet is found in its queue. One key then tells of its end, whatever that is: the item
-itself, or its claim or the record of its tries where those are found more easily.
+A job without a result is looked up in its queue. Watching a single key then detects any outcome: the item's key, or its
+claim or attempt record if that is easier to find.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ logger = logging.getLogger("recipes.work.results")
 
 
 async def inbox_with(pool: QueueStore, job_id: str, revision: int = 0, timeout: float | None = None) -> str | None:
-    """Return the name of the worker in whose inbox a job is, None if it is in none."""
+    """Return the name of the worker whose inbox holds a job, or None."""
     start, end = inboxes_range(pool.name)
     inboxes = Get(start, range_end=end, revision=revision)
     found = await find_key(pool.client, inboxes, job_id, timeout)
@@ -30,13 +30,13 @@ async def inbox_with(pool: QueueStore, job_id: str, revision: int = 0, timeout: 
 
 
 class AwaitedResult:
-    """The result of one job, for :func:`~recipes._core.wait_until.wait_until`.
+    """The pending result of one job, for :func:`~recipes._core.wait_until.wait_until`.
 
     Args:
         pool: The pool's queue.
-        inbox: Returns the queue of a worker.
+        inbox: Maps a worker's name to its inbox.
         job_id: The job's id.
-        key: That of its result.
+        key: The result key.
     """
 
     def __init__(self, pool: QueueStore, inbox: Callable[[str], QueueStore], job_id: str, key: str) -> None:
@@ -44,22 +44,22 @@ class AwaitedResult:
         self._inbox = inbox
         self._id = job_id
         self._key = key
-        self._last: QueueStore | None = None  # where the job was seen
-        self._place = ""  # its key there, if that took a search
+        self._last: QueueStore | None = None  # the queue in which the job was last seen
+        self._place = ""  # its key in that queue, if a search was needed
 
     async def look(self) -> tuple[KeyValue | None, bytes, int]:
-        """Return the result if there is one, a key whose change is a reason to look again, and the revision.
+        """Return the result (or None), the key to watch before checking again, and the revision.
 
         Raises:
-            JobFailedError: the job is a dead letter.
-            NoResultError: there is neither the job nor a result.
+            JobFailedError: the job was dead-lettered.
+            NoResultError: neither the job nor its result exists.
         """
         while True:
             found = await self._pool.client.range(self._key)
             key = self._key
             try:
                 if found.first is None:
-                    key = await self._telling_key(found.revision)
+                    key = await self._key_to_watch(found.revision)
             except CompactedError:
                 continue
             except ClientError as error:
@@ -68,7 +68,7 @@ class AwaitedResult:
                 logger.info("job %s: waiting for its result without knowing whether it has failed: %s", self._id, error)
             return found.first, to_bytes(key), found.revision
 
-    async def _telling_key(self, revision: int) -> str:
+    async def _key_to_watch(self, revision: int) -> str:
         pool = self._pool
         if self._place and await pool.client.range(self._place, keys_only=True, revision=revision):
             return self._place
@@ -78,12 +78,12 @@ class AwaitedResult:
             return key
         worker = await inbox_with(pool, self._id, revision)
         if worker is None and self._last is None and Search(pool, self._id).origin is None:
-            return self._key  # a job with this name may be given yet
+            return self._key  # a job with this custom id may still be submitted
         if key := await self._key_in(pool if worker is None else self._inbox(worker), revision, thorough=True):
             return key
         raise NoResultError(
-            f"pool {pool.name!r} has neither job {self._id} nor its result: the result has expired (keep=) or was "
-            "forgotten, or the job was cancelled or discarded; submit it again"
+            f"pool {pool.name!r} has neither job {self._id} nor its result: the result has expired (keep=) or "
+            "was deleted, or the job was cancelled or discarded; submit it again"
         )
 
     async def _key_in(self, store: QueueStore, revision: int, *, thorough: bool) -> str | None:
@@ -92,7 +92,7 @@ class AwaitedResult:
         tries = search.tries
         if await search.is_dead():
             raise JobFailedError(
-                f"job {self._id} is a dead letter of queue {store.name!r}; try {tries.count} failed: {tries.error}",
+                f"job {self._id} is a dead letter of queue {store.name!r}; attempt {tries.count} failed: {tries.error}",
                 error=tries.error,
                 tries=tries.count,
             )

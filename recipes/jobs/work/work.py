@@ -1,14 +1,14 @@
-"""A pool of workers with a live view: jobs from a queue, progress as it is made, results that stay.
+"""A worker pool: a job queue with live progress reports and stored results.
 
-Jobs are items of the queue with the pool's name (:mod:`recipes.jobs.queue.queue`). A job for a certain worker goes into
-its inbox, the queue ``<pool>@<worker>``, which that worker looks into as well. Further keys:
+Jobs are items of the queue with the pool's name (:mod:`recipes.jobs.queue.queue`). A job for a specific worker goes to
+its inbox, the queue ``<pool>@<worker>``, which that worker also consumes. Additional keys:
 
-- ``work/<pool>/workers/<worker>``: a worker that is there, leased, with what it says about itself;
-- ``work/<pool>/progress/<job>``: how far a job is, JSON with the claim's fencing token, leased by the worker's session;
-  written under the claim's guard, so a manager sees only what the worker that has the job reports;
-- ``work.results/<pool>/<job>``: the result, written in the txn that takes the job out of the queue, so once.
+- ``work/<pool>/workers/<worker>``: a live worker and its data, leased;
+- ``work/<pool>/progress/<job>``: a job's progress as JSON with the claim's fencing token, leased by the worker's
+  session. Writes are guarded by the claim, so only the job's current worker can report progress;
+- ``work.results/<pool>/<job>``: the result, written exactly once, in the txn that removes the job from the queue.
 
-When a worker dies, its job is free for others. Its inbox waits for its return, or for :meth:`Work.reassign`.
+If a worker dies, its job is redelivered. Its inbox waits until the worker returns or :meth:`Work.reassign` is called.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from recipes.client.session import check_ttl
 from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
-from recipes.jobs.queue.consumer import Consumer, Setbacks, give_back
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
-from recipes.jobs.queue.worker_loop import Slots
+from recipes.jobs.queue.worker_loop import WorkerLoop
 from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
 from recipes.jobs.work.results import AwaitedResult, inbox_with
 from recipes.primitives.cache import Cache, CacheView
@@ -49,19 +49,19 @@ from recipes.primitives.group import MemberFormat, Membership
 logger = logging.getLogger("recipes.work")
 
 SHARED_RESULT_BYTES_MAX = 16 * 1024
-"""A larger result is written by a request of its own: many of them would make a request too large."""
+"""Larger results are not batched, because several of them could exceed the request size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a job is.
+    """The progress of a running job.
 
     Attributes:
         job: The job's id.
-        worker: Who has it.
-        done: The part that is done, from 0 to 1.
-        note: What the worker says about it.
-        fencing_token: That of the worker's claim.
+        worker: The worker that holds the job.
+        done: The completed fraction, from 0 to 1.
+        note: The worker's status message.
+        fencing_token: The fencing token of the worker's claim.
     """
 
     job: str
@@ -72,7 +72,7 @@ class Progress:
 
 
 class WorkJob(Job):
-    """A :class:`~recipes.jobs.queue.job.Job` with progress and a result, as a :class:`Worker` has it."""
+    """A :class:`~recipes.jobs.queue.job.Job` with progress reports and a result. Created by :class:`Worker`."""
 
     _pool = ""
     _worker = ""
@@ -82,11 +82,11 @@ class WorkJob(Job):
         self._pool, self._worker = pool, worker
 
     async def report(self, done: float, note: str = "", *, timeout: float | timedelta | None = None) -> None:
-        """Report how far the job is.
+        """Report the job's progress.
 
         Args:
-            done: The part that is done, from 0 to 1.
-            note: For people who look.
+            done: The completed fraction, from 0 to 1.
+            note: A human-readable status message.
             timeout: Deadline in seconds.
 
         Raises:
@@ -100,7 +100,7 @@ class WorkJob(Job):
             raise self.lost_error()
 
     def set_result(self, result: Storable) -> None:
-        """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
+        """Set the result to store on acknowledgement. A model, dataclass, dict or list is stored as JSON."""
         self._result = to_value(result)
 
     @property
@@ -118,16 +118,15 @@ class WorkJob(Job):
 
 
 class Work:
-    """A pool of workers, for those who give jobs and oversee them.
+    """A worker pool: submit jobs, run workers, track progress and collect results.
 
     Args:
-        client: The client; pools are below its namespace.
-        name: The pool's name, without slashes and ``@``.
-        max_tries: How often a job is begun before it becomes a dead letter of :attr:`queue`.
-        retry_delay: Seconds before a job is begun again after its first failure; see
-            :class:`~recipes.jobs.queue.queue.Queue`.
-        keep: Seconds that results and dead letters are kept, at least; for ever when None.
-        max_items: The most unfinished jobs in the pool's queue, and in each worker's inbox; no limit by default.
+        client: The client. Pools are stored under its namespace.
+        name: The pool's name, without slashes or ``@``.
+        max_tries: The number of attempts before a job is dead-lettered in :attr:`queue`.
+        retry_delay: Seconds before the first retry; see :class:`~recipes.jobs.queue.queue.Queue`.
+        keep: Minimum seconds to keep results and dead letters. Defaults to forever.
+        max_items: The maximum number of unfinished jobs in the pool's queue and in each inbox. Defaults to no limit.
 
     Attributes:
         queue: The pool's queue.
@@ -174,34 +173,34 @@ class Work:
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
-        """Give a job; return its id.
+        """Submit a job and return its id.
 
         Args:
-            value: What is to be done; a pydantic model, a dataclass, a dict or a list as JSON.
-            worker: Who is to do it; whoever is free when None.
-            priority: 0 to 999; smaller ones go first.
-            id: The id of an ``OutcomeUnknownError``, to repeat that call with the same ``worker``: the job is given
-                only if it was not given then. Or a name of your own, without slashes: the job is given unless one with
-                this id waits, is under way, has a result or is a dead letter.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.
+            worker: The worker that must run the job. Defaults to any free worker.
+            priority: 0 to 999. Lower numbers run first.
+            id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
+                call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
+                job with that id is pending, running, dead-lettered or has a result.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue or the inbox has reached ``max_items``.
-            OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the job may or may not have been submitted. Retry safely with the error's ``id``.
         """
         queue = self.queue if worker is None else self._inbox(worker)
         (job_id,) = await queue._put([value], priority, 0, id, timeout, self._result_key)
         return job_id
 
     async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
-        """Wait until a job is done, and return its result.
+        """Wait for a job to finish and return its result.
 
-        A name of your own that the pool does not know is waited for: the job may be given yet.
+        An unknown custom id is not an error, because the job may still be submitted.
 
         Raises:
-            JobFailedError: the job has failed for good; ``error`` says how.
-            NoResultError: the result has expired or was forgotten, or the job was cancelled.
-            TimeoutError: the job was not done in time; it may be waiting or under way.
+            JobFailedError: the job was dead-lettered; ``error`` has the cause.
+            NoResultError: the result expired or was deleted, or the job was cancelled.
+            TimeoutError: the job did not finish in time; it may be pending or running.
         """
         awaited = AwaitedResult(
             self.queue._store, lambda worker: self._inbox(worker)._store, job_id, self._result_key(job_id)
@@ -213,7 +212,7 @@ class Work:
         return item.value
 
     async def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
-        """Take back a job that waits, in an inbox too, as ``Queue.cancel`` does; return whether there was one."""
+        """Remove a pending job from the queue or an inbox, like ``Queue.cancel``. Return whether it was found."""
         worker = await inbox_with(self.queue._store, plain_name("job", job_id), timeout=in_seconds(timeout))
         if worker is not None and await self._inbox(worker).cancel(job_id, timeout=timeout):
             return True
@@ -224,15 +223,15 @@ class Work:
         await self._client.delete(self._result_key(job_id), timeout=timeout)
 
     async def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
-        """Give what waits in a worker's inbox to the others; return how many jobs that were."""
+        """Move the pending jobs in a worker's inbox to the shared queue. Return how many were moved."""
         return await self._inbox(worker).hand_over(self.queue, timeout=timeout)
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the pool with all jobs, inboxes, dead letters and results; return the number of keys removed.
+        """Delete the pool with all jobs, inboxes, dead letters and results. Return the number of keys removed.
 
         Args:
-            force: Delete it even if workers are running. They keep running, but lose their current jobs.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if workers are running. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: workers are running; nothing was deleted.
@@ -250,12 +249,12 @@ class Work:
         )
 
     def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
-        """Return a worker: ``async with`` it, then iterate over its jobs.
+        """Return a worker. Enter it with ``async with``, then iterate over its jobs.
 
         Args:
-            name: Its name, unique in the pool; host, process id and something random by default.
-            data: What it says about itself.
-            ttl: Seconds after which others get the worker's jobs when this process dies.
+            name: A name that is unique in the pool. Defaults to the host name, process id and a random suffix.
+            data: Application data shown in the pool's view.
+            ttl: Seconds until the worker's jobs are redelivered if this process dies.
         """
         name = unique_owner() if name is None else _name("worker", name)
         return Worker(self._client, self.queue, self._inbox(name), name, data, ttl)
@@ -272,19 +271,19 @@ class Work:
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Be a worker, and run ``handler(job)`` as a task for each job, as ``Queue.run`` does.
+        """Join the pool and run ``handler(job)`` for each job, like ``Queue.run``.
 
         Args:
-            handler: Does one job, which is done when it returns.
-            name: The worker's name, as for :meth:`worker`; likewise ``data`` and ``ttl``.
-            concurrency: How many jobs are done at a time.
-            retry_delay: As for the pool, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
-            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
-                on a thread is left behind, and can no longer settle its job. No limit when None.
+            handler: Processes one job. The job is acknowledged when the handler returns.
+            name: The worker's name. See :meth:`worker`, also for ``data`` and ``ttl``.
+            concurrency: The maximum number of jobs processed concurrently.
+            retry_delay: Overrides the pool's ``retry_delay``.
+            drain: Seconds to wait for running handlers on shutdown.
+            timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
+                running, but can no longer settle its job. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
         """
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
@@ -296,26 +295,28 @@ class Work:
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
             try:
-                await Slots([worker._inbox, worker._shared], checked, concurrency, worker._announce).run(drain_seconds)
+                await WorkerLoop([worker._inbox, worker._shared], checked, concurrency, worker._announce).run(
+                    drain_seconds
+                )
             finally:
                 await worker.close()
 
         await self._runs.run(loop())
 
     async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
-        """Return an open worker, however long the servers are away."""
+        """Return an open worker, retrying while the cluster is unreachable."""
         retry = Retry(logger, f"worker {name!r}", level=logging.WARNING)
         return await retry.call(lambda: self.worker(name, data=data, ttl=ttl).open())
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more jobs, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: claim no new jobs and wait for running handlers.
 
-        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         self._runs.stop()
 
     def view(self) -> WorkView:
-        """Return a live view of workers and jobs under way: ``async with`` it."""
+        """Return a live view of the workers and running jobs. Enter it with ``async with``."""
         return WorkView(self._client, self.name)
 
     def _inbox(self, worker: str) -> Queue:
@@ -337,9 +338,9 @@ class Work:
 
 
 class Worker(Openable):
-    """Takes jobs from the pool and from its inbox, which goes first; made by ``Work.worker``.
+    """Claims jobs from its inbox first, then from the pool's queue. Created by ``Work.worker``.
 
-    An exception in the body of a loop over it ends the loop, as anywhere; ``Work.run`` is the loop that goes on.
+    An exception in the loop body ends the loop, as usual. Use ``Work.run`` for a loop that survives exceptions.
 
     Attributes:
         name: The worker's name.
@@ -359,14 +360,14 @@ class Worker(Openable):
         """Wait for the next job.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: there was none in time. Nothing is left behind.
+            AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
             StopAsyncIteration: the worker was closed.
         """
         async with TimeLimit(
-            timeout, lambda time: f"worker {self.name!r} had nothing to do in {time}", AcquireTimeoutError
+            timeout, lambda time: f"worker {self.name!r} had no job available in {time}", AcquireTimeoutError
         ):
             return await self.__anext__()
 
@@ -376,33 +377,33 @@ class Worker(Openable):
     async def __anext__(self) -> WorkJob:
         if self._origin is not None:
             self._origin.check(f"worker {self.name!r}")
-        return await opening(self._client, self._next(), lambda job: give_back([job]))
+        return await opening(self._client, self._next(), lambda job: release_jobs([job]))
 
     async def _next(self) -> WorkJob:
-        setbacks = Setbacks(self._shared)
+        backoff = ErrorBackoff(self._shared)
         while True:
             try:
                 job = await self._claim()
                 await self._announce(job)
                 return job
             except (SessionLostError, ClientError) as error:
-                await setbacks.wait_out(error)
+                await backoff.wait_out(error)
             except RuntimeError:
                 if self._closed:
                     raise StopAsyncIteration from None
                 raise
 
     async def _announce(self, job: WorkJob) -> None:
-        """Show in the pool's view that this worker has a job; give the job back if that fails."""
+        """Publish the job in the pool's view. Release the job if that fails."""
         job._begin(self._pool, self.name)
         try:
             await job.report(0)
         except BaseException:
-            await closing(self._client, give_back([job]))
+            await closing(self._client, release_jobs([job]))
             raise
 
     async def _claim(self) -> WorkJob:
-        """Claim from whichever queue has something first; the inbox wins."""
+        """Claim from the first queue that has a job, preferring the inbox."""
         job = await self._inbox.try_claim() or await self._shared.try_claim()
         if job is None:
             loop = asyncio.get_running_loop()
@@ -410,14 +411,14 @@ class Worker(Openable):
             try:
                 await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
             except BaseException:
-                await shielded(_call_off(claims))
+                await shielded(_cancel_claims(claims))
                 raise
             first = next(claim for claim in claims if claim.done())
             claims.remove(first)
             try:
-                await shielded(_call_off(claims))
+                await shielded(_cancel_claims(claims))
             except BaseException:
-                await shielded(_call_off([first]))
+                await shielded(_cancel_claims([first]))
                 raise
             job = first.result()
         assert isinstance(job, WorkJob)
@@ -427,7 +428,7 @@ class Worker(Openable):
         """Join the pool.
 
         Raises:
-            ClientError: the servers refused.
+            ClientError: the server rejected a request.
         """
         self._origin = Origin()
         try:
@@ -440,9 +441,10 @@ class Worker(Openable):
         return self
 
     async def close(self) -> None:
-        """Leave the pool: jobs that are not done are free for others at once. A cancellation does not prevent it.
+        """Leave the pool, which immediately releases unfinished jobs. Completes even if the caller is cancelled.
 
-        While the servers are away this takes no longer than the client's timeout; the jobs are free after the ttl.
+        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
+        TTL.
         """
         self._closed = True
         if self._origin is None or not self._origin.is_parent:
@@ -458,9 +460,9 @@ class Worker(Openable):
 
 
 class WorkView(CacheView):
-    """The workers of a pool and the jobs under way, in memory; made by ``Work.view``.
+    """An in-memory view of a pool's workers and running jobs. Created by ``Work.view``.
 
-    Usable while the servers are away.
+    The view stays readable while the cluster is unreachable.
     """
 
     def __init__(self, client: Client, pool: str) -> None:
@@ -468,20 +470,20 @@ class WorkView(CacheView):
 
     @property
     def workers(self) -> dict[str, str]:
-        """The workers that are there, by name, each with what it says about itself."""
+        """The data of each live worker, by name."""
         found = (item for item in self._cache.values() if WORKERS in item.key)
         return {item.key.rpartition("/")[2]: item.value.decode(errors="replace") for item in found}
 
     @property
     def jobs(self) -> list[Progress]:
-        """The jobs under way, in the order of their ids."""
+        """The running jobs, sorted by id."""
         found = (_progress(item) for item in self._cache.values() if PROGRESS in item.key)
         return [progress for progress in found if progress is not None]
 
 
 def _name(what: str, name: str) -> str:
     if "@" in plain_name(what, name):
-        raise ValueError(f"{what} name {name!r}: give a name without @, which stands between a pool and a worker")
+        raise ValueError(f"{what} name {name!r}: must not contain @, which separates pool and worker names")
     return name
 
 
@@ -494,15 +496,15 @@ def _progress(item: KeyValue) -> Progress | None:
         record = json.loads(item.value)
         worker, done, note, token = record["worker"], float(record["done"]), record["note"], int(record["token"])
     except (ValueError, KeyError, TypeError) as error:
-        logger.warning("%s is left out, it is no progress of a job: %r", item.key, error)
+        logger.warning("ignoring invalid progress record %s: %r", item.key, error)
         return None
     return Progress(item.key.rpartition("/")[2], str(worker), done, str(note), token)
 
 
-async def _call_off(claims: Sequence[asyncio.Task[Job]]) -> None:
-    """End claims that are not wanted any more, and give back the jobs that they got nevertheless."""
+async def _cancel_claims(claims: Sequence[asyncio.Task[Job]]) -> None:
+    """Cancel claims that are no longer needed, and release any jobs that they already got."""
     for claim in claims:
         claim.cancel()
     if claims:
         await asyncio.wait(claims)
-    await give_back([claim.result() for claim in claims if not claim.cancelled() and claim.exception() is None])
+    await release_jobs([claim.result() for claim in claims if not claim.cancelled() and claim.exception() is None])

@@ -18,7 +18,7 @@ from recipes.client import server_clock
 from recipes.client.session import Attempts
 from recipes.inventory.cron_jobs import runs
 from recipes.jobs.cron import cron as cron_module
-from recipes.jobs.cron.active_runs import BegunRuns
+from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.schedule import CronExpression, Every
@@ -74,7 +74,7 @@ def test_clocks_that_are_changed() -> None:
         ("* 9-8 * * *", "hour '9-8'"),
         ("* * * foo *", "month 'foo'"),
         ("*/0 * * * *", "minute"),
-        ("0 0 31 feb *", "never comes"),
+        ("0 0 31 feb *", "never matches"),
     ],
 )
 def test_expressions_that_make_no_sense(expression: str, reason: str) -> None:
@@ -533,8 +533,8 @@ async def test_a_time_may_wait_for_the_run_before_it_until_it_is_late(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, too_long: bool
 ) -> None:
     waits = asyncio.Event()
-    wait_for_end = BegunRuns.wait_for_end
-    monkeypatch.setattr(BegunRuns, "wait_for_end", lambda *args: waits.set() or wait_for_end(*args))
+    wait_for_end = ActiveRuns.wait_for_end
+    monkeypatch.setattr(ActiveRuns, "wait_for_end", lambda *args: waits.set() or wait_for_end(*args))
     machines.start(overlap="wait")
     first = await machines.begins(1)
     machines.clock.now += timedelta(days=1)
@@ -639,12 +639,12 @@ async def test_a_run_happens_once_though_the_answer_to_taking_it_was_lost(
 async def test_a_run_that_begins_between_looking_and_taking_is_not_overlapped(
     kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = BegunRuns.begin
+    begin = ActiveRuns.begin
 
     async def overtaken(*args: Any, **options: Any) -> object:
         await kv.put("fires.claims/report/2025-12-31T03:00:00Z", "another process")
         return await begin(*args, **options)
 
-    monkeypatch.setattr(BegunRuns, "begin", overtaken)
+    monkeypatch.setattr(ActiveRuns, "begin", overtaken)
     machines.start()
     await machines.show("skipped")

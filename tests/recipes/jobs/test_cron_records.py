@@ -14,7 +14,7 @@ from recipes import Client, ClientError, Cron, Fire, InUseError, Put, sync
 from recipes.errors import NO_SPACE_TEXT
 from recipes.inventory.cron_jobs import runs
 from recipes.jobs.cron import cron as cron_module
-from recipes.jobs.cron.active_runs import BegunRuns
+from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.run_report import RunReport
@@ -116,7 +116,7 @@ async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_i
         else:
             monkeypatch.setattr(Cron, "_skip", skip_too_late)
 
-    monkeypatch.setattr(BegunRuns, "wait_for_end", wait_too_long)
+    monkeypatch.setattr(ActiveRuns, "wait_for_end", wait_too_long)
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     await kv.put("fires.claims/report/2026-01-01T03:00:00Z", "another process")
@@ -204,7 +204,7 @@ async def test_on_a_full_store_a_finished_run_is_not_repeated_and_the_next_waits
 async def test_a_late_cleanup_spares_the_claim_of_the_next_attempt(kv: Client) -> None:
     earlier = await kv.put("fires.claims/report/t", "first attempt")
     await kv.put("fires.claims/report/t", "second attempt")
-    await BegunRuns(kv, "report", "me", 10, retry=False).drop_claim("t", earlier.revision)
+    await ActiveRuns(kv, "report", "me", 10, retry=False).drop_claim("t", earlier.revision)
     assert await kv.get("fires.claims/report/t") is not None
 
 

@@ -143,5 +143,5 @@ async def test_bad_arguments_and_records(kv: Client) -> None:
     with pytest.raises(ValueError, match="work name 'a/b'"):
         Once(kv, "a/b")
     await kv.put(f"once/{NAME}/record", "nonsense")
-    with pytest.raises(ValueError, match="no record of Once"):
+    with pytest.raises(ValueError, match="not a valid Once record"):
         await Once(kv, NAME).__aenter__()

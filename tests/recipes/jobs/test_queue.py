@@ -169,7 +169,7 @@ async def test_failures_end_in_a_dead_letter(kv: Client) -> None:
         assert (dead.id, dead.text, dead.priority, dead.tries) == (item_id, "poison", 7, 3)
         assert dead.error == "ZeroDivisionError: no"
         await queue.revive(dead)
-        with pytest.raises(NotHeldError, match="no dead letter"):
+        with pytest.raises(NotHeldError, match="not a dead letter"):
             await queue.revive(dead)
         job = await jobs.try_claim()
         assert job is not None
@@ -406,7 +406,7 @@ async def test_the_session_expires_at_every_await_of_claim(kv: Client, connect: 
 
 async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
     async with Queue(kv, "mail").consumer() as jobs:
-        with pytest.raises(AcquireTimeoutError, match=r"queue 'mail' had nothing to do in 0.1 s"):
+        with pytest.raises(AcquireTimeoutError, match=r"queue 'mail' had no job available in 0.1 s"):
             await jobs.claim(timeout=0.1)
         await in_line(kv, 0)
         assert await keys(kv) == []

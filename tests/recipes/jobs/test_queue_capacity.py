@@ -80,7 +80,7 @@ async def test_a_pool_and_each_inbox_are_bounded(kv: Client) -> None:
 async def test_bad_bounds(kv: Client) -> None:
     with pytest.raises(ValueError, match="max_items=0"):
         Work(kv, "mail", max_items=0)
-    with pytest.raises(ValueError, match="3 items never fit"):
+    with pytest.raises(ValueError, match="3 items exceeds max_items"):
         await Queue(kv, "mail", max_items=2).put_many(["x"] * 3)
 
 

@@ -162,7 +162,7 @@ async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
     monkeypatch.setattr(queue_head, "RARE_REVISIONS", 32 if seed % 2 else 0)
     rng = random.Random(seed)
     store = Queue(kv, "mail")._store
-    heads = [queue_head.Head(store) for _ in range(3)]
+    heads = [queue_head.QueueScanner(store) for _ in range(3)]
     free: dict[str, str] = {}
     claimed: dict[str, str] = {}
     marked = 0
@@ -186,7 +186,7 @@ async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
             if action != "finish":
                 free[key] = one
         head = rng.choice(heads)
-        outlook = await head.look(3)
+        outlook = await head.scan(3)
         found = [place.key for place in outlook.free]
         assert found == sorted(free)[: max(1, len(found)) if outlook.more else None], step
         if bookmark := head.to_share():

@@ -103,7 +103,7 @@ async def test_cancelled_at_every_await_of_next(kv: Client, moment: Moment) -> N
 
 async def test_nothing_to_do(kv: Client) -> None:
     async with Work(kv, "thumbnails").worker("ada") as ada:
-        with pytest.raises(AcquireTimeoutError, match=r"worker 'ada' had nothing to do in 0.1 s"):
+        with pytest.raises(AcquireTimeoutError, match=r"worker 'ada' had no job available in 0.1 s"):
             await ada.next(timeout=0.1)
         waiting = asyncio.ensure_future(ada.next())
         await asyncio.sleep(0)
