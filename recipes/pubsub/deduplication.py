@@ -42,11 +42,11 @@ async def recent_revision(client: Client, key: str, timeout: float | timedelta |
 
 
 async def published_at(client: Client, keys: TopicKeys, key: str, since: int, deadline: float) -> int | None:
-    """Return the offset of the message with this key, None if none was published after revision ``since``.
+    """Return the offset of the message with this key, or None if it was not published after revision ``since``.
 
     Raises:
         CompactedError: the message may have been deleted, and the history is compacted.
-        ClientError: the servers refused, or could not be reached by ``deadline``.
+        ClientError: a request was rejected, or the cluster was unreachable until ``deadline``.
     """
     reads = [Get(key, keys_only=True), Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)]
     found = await client.txn(then=reads, timeout=seconds_until(deadline))

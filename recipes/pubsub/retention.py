@@ -42,20 +42,20 @@ from recipes.pubsub.subscriber import Subscriber
 logger = logging.getLogger("recipes.topic.retention")
 
 TRIM_KEYS = 100
-"""Messages deleted in one txn, below the limit of 128 operations."""
+"""Maximum messages deleted per txn, within the limit of 128 operations."""
 
 SCAN_KEYS = 20_000
 """Messages that one scan lists for trimming."""
 
 TRIM_EVERY_MAX = 1000
-"""Messages between two checks of a topic's retention by one publisher."""
+"""Maximum messages that a publisher sends between two retention checks."""
 
 RECORD_SECONDS = 60.0
 """Minimum time between two checks that the recorded policy is this publisher's."""
 
 
 class Retention:
-    """One publisher's part in enforcing a topic's retention."""
+    """Enforces a topic's retention for one publisher."""
 
     def __init__(self, client: Client, keys: TopicKeys, policy: RetentionPolicy) -> None:
         self._client = client
@@ -68,22 +68,22 @@ class Retention:
         self._messages = random.randrange(self._check_messages)
         self._bytes = random.randrange(self._check_bytes)
         self._record_at = 0.0
-        self._owed_floor = 0
-        """What a full store did not let this object write."""
+        self._pending_floor = 0
+        """A floor that could not be written because the store was full."""
 
     # expiry
 
     async def bucket(self, timeout: float | timedelta | None) -> int:
-        """Return the lease for messages published now, 0 if they do not expire.
+        """Return the lease for new messages, or 0 if they do not expire.
 
         Raises:
-            UnavailableError: no lease could be had.
+            UnavailableError: the lease could not be granted.
         """
         if self._lease is None:
             return 0
         try:
             return await self._lease.get(prepare=partial(self._open_bucket, timeout=timeout), timeout=timeout)
-        except OutcomeUnknownError as error:  # what it left behind expires
+        except OutcomeUnknownError as error:  # anything it left behind expires
             raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
 
     async def _open_bucket(self, lease_id: int, timeout: float | timedelta | None) -> None:
@@ -101,11 +101,11 @@ class Retention:
     # after publishing
 
     async def published(self, messages: int, size: int) -> None:
-        """Count published messages, and enforce the limits now and then. Failures are logged."""
+        """Count published messages and periodically enforce the limits. Failures are logged."""
         self._messages += messages
         if self._policy.keep_bytes is not None:
             self._bytes += size
-        if self._messages < self._check_messages and self._bytes < self._check_bytes and not self._owed_floor:
+        if self._messages < self._check_messages and self._bytes < self._check_bytes and not self._pending_floor:
             return
         self._messages = self._bytes = 0
         try:
@@ -152,7 +152,9 @@ class Retention:
     async def _trim_bytes(self, keep: int) -> int:
         """Add the new messages to the size index, and trim the segments that are not needed to hold ``keep`` bytes."""
         stored, seen = await self._read_policy()
-        segments = [segment for segment in stored.segments if segment[0] < seen]  # others are another store's offsets
+        segments = [
+            segment for segment in stored.segments if segment[0] < seen
+        ]  # the rest are offsets from before a store reset
         async for message in Subscriber(self._client, self._keys, after=segments[-1][0] if segments else 0)._stored():
             size = len(message.value)
             if segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset):
@@ -169,12 +171,12 @@ class Retention:
     # trimming
 
     async def trim(self, *, keep: int = 0, through: int | None = None, slack: int = 0) -> int:
-        """Delete the oldest messages; return how many.
+        """Delete the oldest messages and return how many were deleted.
 
         Args:
-            keep: Keep the newest so many, and those published together with the oldest of them.
-            through: Keep those after this offset.
-            slack: Do nothing unless more than so many can be deleted.
+            keep: Keep this many of the newest messages, rounded up to whole batches.
+            through: Keep the messages after this offset.
+            slack: Do nothing unless more than this many can be deleted.
         """
         await self._settle_floor()
         messages, deleted = self._keys.messages, 0
@@ -221,20 +223,20 @@ class Retention:
     async def _delete_without_floor(self, oldest: Sequence[KeyValue]) -> None:
         """Make room in a store that accepts nothing but plain deletes, as etcd does under its NOSPACE alarm."""
         for chunk in _chunks(oldest):
-            self._owed_floor = max(self._owed_floor, chunk[-1].mod_revision)
+            self._pending_floor = max(self._pending_floor, chunk[-1].mod_revision)
             await asyncio.gather(*(self._client.delete(item.raw_key) for item in chunk))
         logger.warning(
             "topic %s: trimmed through offset %d on a full store; subscribers are not notified of the gap until this "
             "Topic publishes or trims again, or %s is set to that offset",
             self._keys.name,
-            self._owed_floor,
+            self._pending_floor,
             self._keys.floor,
         )
 
     async def _settle_floor(self) -> None:
         """Write the floor that a full store rejected, if there is room now."""
         key = self._keys.floor
-        while owed := self._owed_floor:
+        while owed := self._pending_floor:
             floor = await self._client.get(key)
             if floor is None or int(floor.value) < owed:
                 seen = 0 if floor is None else floor.mod_revision
@@ -244,8 +246,8 @@ class Retention:
                     if error.message != NO_SPACE_TEXT:
                         raise
                     return
-            elif owed == self._owed_floor:
-                self._owed_floor = 0
+            elif owed == self._pending_floor:
+                self._pending_floor = 0
 
 
 def _chunks(messages: Sequence[KeyValue]) -> Iterator[list[KeyValue]]:

@@ -1,7 +1,7 @@
-"""A topic's retention limits, as its publishers record them for monitoring. Pure.
+"""A topic's retention limits, as recorded by its publishers for monitoring. No I/O.
 
 The record also holds the size index for ``keep_bytes``. The store does not report the size of a range, so publishers
-read each message once and sum the sizes up in *segments*, each a twentieth of the limit. The oldest segment is trimmed
+read each message once and sum the sizes in *segments*, each a twentieth of the limit. The oldest segment is trimmed
 when the others hold enough.
 """
 
@@ -16,12 +16,12 @@ SEGMENTS = 20
 
 @dataclass(frozen=True, slots=True)
 class RetentionPolicy:
-    """How much of a topic is kept; None stands for no limit.
+    """A topic's retention limits. None means no limit.
 
     Attributes:
-        keep_messages: The number of messages.
-        keep_bytes: The size of their values.
-        keep_seconds: Their age.
+        keep_messages: The number of messages to keep.
+        keep_bytes: The total size of the values to keep.
+        keep_seconds: How long to keep messages.
         segments: The last offset and the size of each segment, oldest first.
     """
 
@@ -31,12 +31,12 @@ class RetentionPolicy:
     segments: tuple[tuple[int, int], ...] = ()
 
     def encode(self) -> bytes:
-        """Return the record."""
+        """Return the policy as JSON."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
     def decode(cls, record: bytes) -> RetentionPolicy:
-        """Read a record. Anything else counts as no limits, and the next publisher overwrites it."""
+        """Parse a record. An invalid one means no limits, and the next publisher overwrites it."""
         try:
             parsed = json.loads(record)
             messages, size, seconds = (parsed[name] or 0 for name in ("keep_messages", "keep_bytes", "keep_seconds"))

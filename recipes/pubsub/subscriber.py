@@ -1,12 +1,11 @@
-"""Reading a topic: each message once, in the topic's order, and never a gap without being told.
+"""Reads a topic: each message once and in order, with every gap reported.
 
-A subscriber first reads what is there (the replay), then watches from the revision after; when compaction overtakes it,
-it reads again from its last offset. If messages that it had not seen are gone by then, there is a gap, and a
-:class:`Resync` tells of it.
+A subscriber first replays the stored messages, then watches from the next revision. If that revision is compacted, it
+replays again from its last offset. If unread messages were deleted by then, a :class:`Resync` reports the gap.
 
-Offsets are revisions of the store. When the store began anew (its data were lost, or an older copy was restored), its
-revisions are lower than those a subscriber has seen: that is a gap too, and the subscriber begins with the oldest
-message of the new store.
+Offsets are store revisions. After a store reset (data loss, or a restore of an older backup), revisions are lower than
+those that the subscriber has seen. This is also a gap, and the subscriber restarts from the oldest message of the new
+store.
 """
 
 from __future__ import annotations
@@ -35,24 +34,24 @@ from recipes.pubsub.keys import Span, TopicKeys
 logger = logging.getLogger("recipes.subscriber")
 
 PAGE_MESSAGES = 10_000
-"""Messages in a page of a replay, at most. For each page the server goes through all messages of the topic."""
+"""Maximum messages per replay page. The server scans the whole topic for each page."""
 
 PAGE_MESSAGES_FIRST = 16
-"""Messages in the first page, before it is known how large they are."""
+"""Messages in the first page, before their size is known."""
 
 PAGE_BYTES = 4 * 1024 * 1024
-"""Bytes in a page, if the messages are as large as those in the page before."""
+"""Target page size, estimated from the messages of the previous page."""
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One message.
+    """A message in a topic.
 
     Attributes:
         topic: The topic's name.
-        id: Unique within the topic.
-        offset: Its place in the topic's order; messages published together share it.
-        value: What was published.
+        id: The message's id, unique within the topic.
+        offset: The message's position in the topic. Messages of one batch share an offset.
+        value: The payload.
     """
 
     topic: str
@@ -72,10 +71,10 @@ class Message:
     def json(self, model: type[Model]) -> Model: ...
 
     def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the value parsed as JSON; as an instance of ``model`` if a pydantic model or a dataclass is given.
+        """Return the value parsed as JSON, or as an instance of ``model`` (a pydantic model or dataclass).
 
         Raises:
-            ValueError: the value is no JSON, or does not fit the model.
+            ValueError: the value is not valid JSON or does not match the model.
         """
         if model is not None:
             return parse_model(self.value, model)
@@ -85,12 +84,12 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """A gap: messages were trimmed or ran out of their time before the subscriber had seen them.
+    """A gap: messages were trimmed or expired before the subscriber read them.
 
     Attributes:
-        after: The last offset the subscriber had seen, or had asked to go on from.
-        trimmed: The highest offset that is gone. 0 when the store began anew: remembered offsets mean nothing there,
-            and its messages follow from the oldest on.
+        after: The last offset that the subscriber read, or was asked to resume after.
+        trimmed: The highest deleted offset. 0 if the store was reset: saved offsets are then invalid, and delivery
+            restarts from the oldest message.
     """
 
     after: int
@@ -101,7 +100,7 @@ class Resync:
         def __getattr__(self, name: str) -> NoReturn:
             hint = ""
             if name in Message.__slots__ or name in ("text", "json"):
-                hint = ": messages were lost here; to get nothing but messages, read subscriber.messages()"
+                hint = ": messages were lost here; to receive only messages, iterate over subscriber.messages()"
             raise AttributeError(f"'Resync' object has no attribute {name!r}{hint}")
 
 
@@ -111,19 +110,19 @@ def to_message(keys: TopicKeys, item: KeyValue) -> Message:
 
 
 class Subscriber(Reader):
-    """Messages in order, one at a time; made by ``Topic.subscribe``. Outages are waited out.
+    """Reads a topic's messages in order, retrying during outages. Created by ``Topic.subscribe``.
 
-    Read :meth:`messages`. The subscriber itself is an async iterator too, of messages and of a :class:`Resync` where
-    some were lost, for loops that want to act on that in their place.
+    Iterate over :meth:`messages`. To handle gaps inline, iterate over the subscriber itself, which yields a
+    :class:`Resync` wherever messages were lost.
 
     Attributes:
-        offset: The offset up to which everything was handed out: what to remember for ``after=``. While several
-            messages share an offset it moves with the last of them.
-        last_gap: Where messages were lost the last time; None if that never happened.
+        offset: The offset up to which all messages were delivered. Save it to resume with ``after=``. For a batch, it
+            advances with the last message.
+        last_gap: The most recent gap, or None if no messages were lost.
 
     ::
 
-        async with topic.subscribe(after=remembered) as subscriber:
+        async with topic.subscribe(after=saved_offset) as subscriber:
             async for message in subscriber.messages():
                 print(message.offset, message.text)
     """
@@ -156,11 +155,11 @@ class Subscriber(Reader):
 
     @property
     def position(self) -> int:
-        """The revision up to which everything was handed out, whether or not anything was published there."""
+        """The revision up to which all messages were delivered. It need not be the offset of a message."""
         return self.offset if self._pending else max(self.offset, self._read_offset)
 
     async def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> AsyncIterator[Message]:
-        """Yield messages and nothing else. Where some were lost, that is logged, and ``last_gap`` says it.
+        """Yield messages only. Gaps are logged and recorded in ``last_gap``.
 
         Args:
             on_gap: Called with a :class:`Resync` before the first message after a gap.
@@ -176,14 +175,14 @@ class Subscriber(Reader):
                 await perform(on_gap, found)
 
     async def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
-        """Return the next message, or a :class:`Resync` where some were lost.
+        """Return the next message, or a :class:`Resync` if messages were lost.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time; the subscription goes on.
-            ForkedError: the subscription was opened before the fork.
+            TimeoutError: no message arrived within the timeout. The subscription stays open.
+            ForkedError: the subscription was opened in the parent process.
         """
         async with TimeLimit(timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}"):
             return await self.__anext__()
@@ -204,10 +203,10 @@ class Subscriber(Reader):
             try:
                 event = await self._watcher.next()
             except CompactedError as error:
-                # Overtaken while out of touch: read what is left, then watch again.
+                # Compacted while disconnected: replay what is left, then watch again.
                 self._stop_watching()
                 if isinstance(error, StoreReplacedError):
-                    self._begin_anew()
+                    self._restart()
                 self._mode = "read"
                 self._known = self._read_offset > 0
                 continue
@@ -223,13 +222,13 @@ class Subscriber(Reader):
         return found
 
     def _check_process(self) -> None:
-        """Refuse to go on in a forked child: parent and child would both go on from the same offset."""
+        """Raise in a forked child, because parent and child would both continue from the same offset."""
         if self._origin is None:
             self._origin = Origin()
         self._origin.check(f"the subscription to topic {self._keys.name!r}")
 
     async def _begin(self) -> None:
-        """Read a page of what is stored, or begin to watch when all is read."""
+        """Read a page of stored messages, or start watching once all are read."""
         if self._mode == "now":
             watcher = self._watcher = self._client.watch(self._first, range_end=self._end, deletes=False)
             self._read_offset = self.offset = await watcher.started()
@@ -257,7 +256,7 @@ class Subscriber(Reader):
                     yield found
 
     async def _read_page(self) -> bool:
-        """Read messages after the offset; return whether that was all."""
+        """Read a page of messages after the offset. Return whether it was the last page."""
         after, limit = self._read_offset, self._page_messages
         result = await self._client.txn(
             then=[
@@ -268,8 +267,8 @@ class Subscriber(Reader):
         )
         page = result.range(0)
         gone = self._keys.gone(result.range(1).first, result.range(2))
-        if result.revision < after:  # reads are linearizable: no member lags behind like this
-            self._begin_anew()
+        if result.revision < after:  # reads are linearizable, so this is not a lagging member
+            self._restart()
             self._known = False
             return False
         if self._known and gone > after:
@@ -295,13 +294,13 @@ class Subscriber(Reader):
         self._read_offset = result.revision
         return True
 
-    def _begin_anew(self) -> None:
-        """Tell that the store is another one, and go on with its oldest message."""
+    def _restart(self) -> None:
+        """Report a store reset and restart from the oldest message."""
         self._pending.append(Resync(self._read_offset, trimmed=0))
         self._read_offset = self.offset = 0
 
     def _rest(self, offset: int) -> list[Message]:
-        """Return the messages of an offset that were not read yet, without waiting: they arrive together."""
+        """Return the remaining messages of a batch without waiting, since a batch arrives together."""
         found = []
         while self._pending and isinstance(one := self._pending[0], Message) and one.offset == offset:
             found.append(one)
@@ -315,7 +314,7 @@ class Subscriber(Reader):
             watcher.close()
 
     def close(self) -> None:
-        """End the subscription; a reader sees its end. May be called again."""
+        """Close the subscription and end any pending iteration. Idempotent."""
         self._closed = True
         self._pending.clear()
         if self._watcher is not None:

@@ -1,13 +1,13 @@
-"""Publishing to a topic, and how long its messages stay. Messages are keys, and their order is the store's.
+"""Topics: publishing and retention. Each message is a key, ordered by the store's revisions.
 
 Keys, below the client's namespace:
 
 ===========================  ===================================================================================
-``topics/<topic>/<id>``      one a message; the id begins with 8 hexadecimal digits that choose the message's shard
+``topics/<topic>/<id>``      one per message; the first 8 hexadecimal digits of the id select the shard
 ``topics.floor/<topic>``     the highest offset that was trimmed
 ``topics.buckets/<topic>/``  time buckets, and the retention limits as ``policy/live``
-``topics.groups/<topic>/``   how far consumer groups are: :mod:`recipes.pubsub.consumer_group.group_subscriber`
-``topics.dead/<topic>/``     messages that a consumer group gave up: :mod:`recipes.pubsub.consumer_group.dead_letters`
+``topics.groups/<topic>/``   consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
+``topics.dead/<topic>/``     dead letters of consumer groups: :mod:`recipes.pubsub.consumer_group.dead_letters`
 ===========================  ===================================================================================
 
 A message's offset is its mod revision, so all subscribers see one total order, and an offset is all that a subscriber
@@ -44,13 +44,13 @@ from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.subscriber import Message, Subscriber, to_message
 
 MESSAGES_KEPT = 100_000
-"""Messages that a topic keeps unless told otherwise."""
+"""The default number of messages that a topic keeps."""
 
 MESSAGE_BYTES_MAX = 1024 * 1024
-"""Bytes published together; servers accept requests of 1.5 MiB."""
+"""Maximum bytes per publish. Servers accept requests of up to 1.5 MiB."""
 
 BATCH_MESSAGES_MAX = 60
-"""Messages of one :meth:`Topic.publish_many`, in a txn of at most 128 operations."""
+"""Maximum messages per :meth:`Topic.publish_many`, within the limit of 128 operations per txn."""
 
 DELETED_GROUPS = 100
 """Consumer groups deleted in one txn, of at most 128 operations."""
@@ -60,18 +60,18 @@ ID_BYTES = 8
 
 
 class Topic:
-    """A named stream of messages that are stored, so that subscribers may come late or be away for a while.
+    """A named, durable stream of messages. Subscribers can join late or resume after downtime.
 
     Args:
-        client: The client; topics are below its namespace.
+        client: The client. Topics are stored under its namespace.
         name: The topic's name, without slashes.
-        keep_messages: The newest so many are kept, at least; a tenth more may be there. None for no limit.
-        keep_seconds: Messages that this object publishes are kept for so long, at least. None for no limit.
-        keep_bytes: The newest messages are kept until their values add up to this size; about a tenth more may be
-            there. Publishers read each message back once to measure it. None for no limit.
+        keep_messages: Keep at least this many of the newest messages, and up to 10% more. None for no limit.
+        keep_seconds: Keep the messages that this object publishes for at least this long. None for no limit.
+        keep_bytes: Keep the newest messages up to this total payload size, and about 10% more. Publishers read each
+            message back once to measure it. None for no limit.
 
-    A message is deleted when any limit allows it, even if a consumer group has not handled it. Publishers enforce the
-    limits, so give all of them the same.
+    A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
+    enforce the limits, so configure all of them alike.
 
     ::
 
@@ -110,21 +110,21 @@ class Topic:
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish one message; return its offset.
+        """Publish a message and return its offset.
 
-        A publish whose response was lost is recognised, even if the message was trimmed since, so it happens once.
+        If the response is lost, the publish is retried without creating a duplicate, even if the message was trimmed.
 
         Args:
-            value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
-            key: What it is about. Messages about the same go to the same member of a consumer group, in their order.
-            id: Publish only if no message with this id is stored, and return the offset of the one that is: the id of
-                an ``OutcomeUnknownError``, to repeat that call with the same key, or a name of your own, without
-                slashes.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload: a string or bytes. A dict, list, dataclass or pydantic model is stored as JSON.
+            key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
+            id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
+                published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
+                own id, without slashes.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely
-                for as long as the topic would keep the message.
+            OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
+                safe for as long as the topic would retain the message.
         """
         return await self.publish_many([value], key=key, id=id, timeout=timeout)
 
@@ -136,24 +136,24 @@ class Topic:
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish messages together, all or none; they share one offset and keep their order.
+        """Publish several messages atomically and in order. Return the offset that they share.
 
         Args:
-            values: The messages, 60 at most.
-            key: What they are about, as in :meth:`publish`.
-            id: As in :meth:`publish`; one for all of them.
-            timeout: Seconds to try; the client's default when None.
+            values: Up to 60 payloads.
+            key: The ordering key; see :meth:`publish`.
+            id: An idempotency key for the whole batch; see :meth:`publish`.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
         """
         if isinstance(values, dict):
-            raise TypeError("publish_many would publish the keys of a dict: give a list, or call publish")
+            raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:
-            raise ValueError(f"{len(values)} messages: publish 1 to {BATCH_MESSAGES_MAX} together")
+            raise ValueError(f"{len(values)} messages: a batch must have 1 to {BATCH_MESSAGES_MAX}")
         stored = [to_value(value) for value in values]
         size = sum(map(len, stored))
         if size > MESSAGE_BYTES_MAX:
             raise ValueError(
-                f"{size} bytes to topic {self.name!r}: at most {MESSAGE_BYTES_MAX} together; store bulk elsewhere and "
-                "publish where it is"
+                f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
+                "large data elsewhere and publish a reference"
             )
         id = secrets.token_hex(ID_BYTES) if id is None else plain_name("message", id)
         unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
@@ -173,24 +173,24 @@ class Topic:
                 self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
                 continue
             assert offset is not None, "a publication has no conditions"
-            if offset > since:  # else it is that of an earlier call with this id
+            if offset > since:  # otherwise the offset is from an earlier call with this id
                 note_revision(self._client, offset)
             await self._retention.published(len(values), size)
             return offset
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
-        """Return a subscriber: read its ``messages()``, or itself to get a ``Resync`` too, where some are lost.
+        """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.
 
-        Without arguments it gets messages from now on ("now" is when it is entered or first read).
+        By default it receives the messages published after it is entered or first read.
 
         Args:
-            after: Begin after this offset, as remembered from the last message handled. If the store has not come that
-                far, it began anew: then this is a gap too, and the oldest message comes next.
-            replay: Begin with the oldest message that is left.
-            last: Begin with the last so many messages.
+            after: Resume after this offset, usually that of the last processed message. An offset beyond the store's
+                revision means that the store was reset: a gap is reported, and delivery starts at the oldest message.
+            replay: Start with the oldest retained message.
+            last: Start with this many of the most recent messages.
         """
         if (after is not None) + replay + (last is not None) > 1:
-            raise ValueError("give one of after, replay, last")
+            raise ValueError("pass at most one of after, replay, last")
         if after is not None:
             whole_number("after", after, least=0)
         if last is not None:
@@ -208,21 +208,20 @@ class Topic:
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
     ) -> GroupSubscriber:
-        """Return a member of a consumer group: each message is handled by one member, at least once.
+        """Return a member of a consumer group. Each message is delivered to one member, at least once.
 
-        Messages with the same key are handled one after the other, in their order. All others may be handled at the
-        same time, and a slow one holds up nobody.
+        Messages with the same key are processed sequentially, in order. All others can be processed concurrently, so a
+        slow message does not block them.
 
         Args:
             group: The group's name, without slashes.
-            shards: Into how many parts the topic is divided; no more members than this have work. The same number at
-                every member.
-            replay: A new group begins with the oldest message that is left, not with the next one.
-            tries: So many failures, and the message is put aside.
-            ttl: Seconds after which the other members take over when this process dies.
-            retry_delay: Seconds before a message is tried again after its first failure, 1 when None; four times as
-                long after each further failure, 320 at most. 0 to try again at once.
-            keep: Seconds that messages which were put aside are kept, at least; for ever when None.
+            shards: The number of shards, which limits the number of active members. Must be the same for all members.
+            replay: Start a new group at the oldest retained message instead of the next published one.
+            tries: The number of attempts before a message is dead-lettered.
+            ttl: Seconds until other members take over if this process dies.
+            retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
+                320. Use 0 to retry immediately.
+            keep: Minimum seconds to keep dead letters. Defaults to forever.
         """
         return GroupSubscriber(
             self._client,
@@ -237,25 +236,25 @@ class Topic:
         )
 
     async def trim(self, *, keep: int | None = None, through: int | None = None) -> int:
-        """Delete old messages; return how many. This also works when the store is full.
+        """Delete old messages and return how many were deleted. This also works when the store is full.
 
         Args:
-            keep: Keep the newest so many, and those published together with the oldest of them.
-            through: Delete all up to and including this offset.
+            keep: Keep this many of the newest messages, rounded up to whole batches.
+            through: Delete all messages up to and including this offset.
         """
         if (keep is None) == (through is None):
-            raise ValueError("give keep or through")
+            raise ValueError("pass exactly one of keep or through")
         if through is not None:
             return await self._retention.trim(through=whole_number("through", through, least=0))
         assert keep is not None
         return await self._retention.trim(keep=whole_number("keep", keep, least=0))
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the topic with its messages, consumer groups and dead letters; return the number of keys removed.
+        """Delete the topic with its messages, consumer groups and dead letters. Return the number of keys removed.
 
         Args:
-            force: Delete it even if members of its consumer groups are running. They keep running, as new groups.
-            timeout: Deadline of each request in seconds; defaults to the client's.
+            force: Delete even if consumer group members are running. They keep running, as new groups.
+            timeout: Deadline of each request in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: members of a consumer group are running.
@@ -273,7 +272,7 @@ class Topic:
             return await delete_unless_in_use(client, what, deletes, in_use=members, force=force, timeout=timeout)
 
         for step in steps[1:]:
-            await remove(step, [])  # refuse before anything is deleted
+            await remove(step, [])  # fail before anything is deleted
         removed = 0
         for step in steps:
             deletes = [Delete(prefix, prefix=True) for prefix in step]
@@ -287,11 +286,11 @@ class Topic:
         return removed
 
     async def messages(self, *, after: int = 0, limit: int = 0) -> list[Message]:
-        """Return what is stored now, oldest first.
+        """Return the stored messages, oldest first.
 
         Args:
-            after: Only those with a higher offset.
-            limit: At most this many, 0 for all.
+            after: Return only messages with a higher offset.
+            limit: The maximum number of messages, or 0 for all.
         """
         whole_number("after", after, least=0)
         whole_number("limit", limit, least=0)

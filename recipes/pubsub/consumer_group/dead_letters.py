@@ -1,11 +1,11 @@
-"""Messages that a consumer group put aside, and those that are to be handled once more.
+"""A consumer group's dead letters, and their redelivery.
 
 Keys, each followed by ``<topic>/<group>/<id>``:
 
-- ``topics.dead/``: a dead letter: the message and why it failed last, as JSON;
-- ``topics.dead.values/``: the message's value, when the letter has no room for it;
-- ``topics.revived/``, then ``/<offset>``: a message that is to be handled once more, with its value. Whoever has the
-  message's shard hands it out, and deletes the key when it is handled or put aside again.
+- ``topics.dead/``: a dead letter: the message and its last error, as JSON;
+- ``topics.dead.values/``: the message's value, if it does not fit in the dead letter;
+- ``topics.revived/``, then ``/<offset>``: a revived message and its value. The shard's owner delivers it, and deletes
+  the key once it is acknowledged or dead-lettered again.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Compare, Delete, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group.offsets import Aside
+from recipes.pubsub.consumer_group.offsets import PendingLetter
 from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Message
 
 LETTER_BYTES_MAX = 1200 * 1024
-"""Bytes of the letters in one txn; servers accept requests of 1.5 MiB."""
+"""Maximum bytes of dead letters per txn. Servers accept requests of up to 1.5 MiB."""
 
 REASON_CHARACTERS_MAX = 10_000
-"""Characters of an error that are kept with a message."""
+"""Maximum stored length of an error message."""
 
 SHORT_REASON_CHARACTERS = 500
-"""The same if the servers reject the letter for its size."""
+"""The limit that applies if the server rejects the dead letter as too large."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A message that was put aside.
+    """A message that a consumer group dead-lettered.
 
     Attributes:
-        message: The message as it was published.
-        tries: How often it failed.
-        error: Why, the last time.
-        dead_at: When it became a dead letter, in Unix seconds on its consumer's clock; 0 if that is unknown.
+        message: The original message.
+        tries: The number of failed attempts.
+        error: The last error.
+        dead_at: When the message was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
     """
 
     message: Message
@@ -58,8 +58,8 @@ class DeadLetter:
     dead_at: int = field(default=0, compare=False)
 
 
-def _record(aside: Aside, error: str, **value: str | bool) -> str:
-    record = {"offset": aside.message.offset, "tries": aside.tries, "error": error, "dead_at": int(time.time())}
+def _record(dead: PendingLetter, error: str, **value: str | bool) -> str:
+    record = {"offset": dead.message.offset, "tries": dead.tries, "error": error, "dead_at": int(time.time())}
     return json.dumps({**record, **value})
 
 
@@ -70,7 +70,7 @@ class DeadLetters:
         client: The client.
         keys: The topic's keys.
         group: The group's name.
-        keep: Seconds that letters are kept; for ever when None.
+        keep: Seconds to keep dead letters. Defaults to forever.
     """
 
     def __init__(self, client: Client, keys: TopicKeys, group: str, *, keep: float | timedelta | None = None) -> None:
@@ -81,19 +81,19 @@ class DeadLetters:
 
     # writing letters
 
-    def letter(self, aside: Aside) -> list[Put]:
-        """Return what to write for a message that is put aside."""
-        message, error = aside.message, aside.reason[:REASON_CHARACTERS_MAX]
+    def letter(self, dead: PendingLetter) -> list[Put]:
+        """Return the writes that store a dead letter."""
+        message, error = dead.message, dead.reason[:REASON_CHARACTERS_MAX]
         key = f"{self._letters}{message.id}"
-        letter = _record(aside, error, value=to_text(message.value))
+        letter = _record(dead, error, value=to_text(message.value))
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
             return [Put(key, letter)]
-        letter = _record(aside, error, value="", value_apart=True)
+        letter = _record(dead, error, value="", value_apart=True)
         return [Put(key, letter), Put(f"{self._values}{message.id}", message.value)]
 
-    async def write_singly(self, aside: Aside, guard: Compare) -> None:
+    async def write_singly(self, dead: PendingLetter, guard: Compare) -> None:
         """Write a letter in the smallest possible requests, for servers with a lower size limit than the default."""
-        message, error = aside.message, aside.reason[:SHORT_REASON_CHARACTERS]
+        message, error = dead.message, dead.reason[:SHORT_REASON_CHARACTERS]
 
         def commit(puts: Sequence[Put]) -> Awaitable[TxnResult]:
             return self._client.txn(when=[guard], then=puts)
@@ -105,17 +105,17 @@ class DeadLetters:
                 raise
             error = f"{error} (the value is too large for a dead letter, and is left out)"
         await self.write(
-            [Put(f"{self._letters}{message.id}", _record(aside, error, value="", value_apart=True))], commit
+            [Put(f"{self._letters}{message.id}", _record(dead, error, value="", value_apart=True))], commit
         )
 
     async def write(self, letters: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
-        """Have ``commit(letters)`` write letters that go when their time has passed; return its result."""
+        """Call ``commit(letters)`` with the retention lease attached, and return its result."""
         return await self._expiry.write(letters, commit)
 
-    # for people
+    # administration
 
     async def read(self, *, limit: int, timeout: float | timedelta | None) -> list[DeadLetter]:
-        """Return letters, oldest first."""
+        """Return dead letters, oldest first."""
         found = await self._client.range(
             self._letters, prefix=True, sort_by="create", limit=whole_number("limit", limit), timeout=timeout
         )
@@ -132,7 +132,7 @@ class DeadLetters:
         return DeadLetter(message, record["tries"], record["error"], record.get("dead_at", 0))
 
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
-        """Have messages handled again: those with these ids, or all without any; return how many."""
+        """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued."""
         count = 0
         async for item in self._client.scan(self._letters, timeout=timeout):
             if ids and item.key.removeprefix(self._letters) not in ids:
@@ -147,7 +147,7 @@ class DeadLetters:
                 ],
                 timeout=timeout,
             )
-            count += result.succeeded  # else somebody else was faster
+            count += result.succeeded  # otherwise another client got there first
         return count
 
     # revived messages
@@ -156,7 +156,7 @@ class DeadLetters:
         return f"{self._revived}{message.id}/{message.offset}"
 
     def revived_in(self, span: Span) -> Span:
-        """Return where the revived messages of a shard are, given the keys of all its messages."""
+        """Return the key range of a shard's revived messages, given the range of its messages."""
         messages, revived = to_bytes(self._keys.messages), to_bytes(self._revived)
         first, end = span
         if end.startswith(messages):
@@ -164,10 +164,10 @@ class DeadLetters:
         return revived + first.removeprefix(messages), revived[:-1] + b"0"  # "0" comes after "/"
 
     def revived(self, item: KeyValue) -> Message:
-        """Return the message of a key."""
+        """Return the revived message stored in a key."""
         message_id, _, offset = item.key.removeprefix(self._revived).rpartition("/")
         return Message(self._keys.name, message_id, int(offset), item.value)
 
     def ending(self, message: Message) -> Delete:
-        """Return the write that ends a revived message: it is handled, or put aside again."""
+        """Return the deletion of a revived message that was acknowledged or dead-lettered again."""
         return Delete(self._revived_key(message))

@@ -1,20 +1,20 @@
-"""Consumer groups: the members of a group share a topic's messages, and each message is handled at least once.
+"""Consumer groups: members share a topic's messages, with at-least-once delivery.
 
-The topic is divided into shards by the beginning of the messages' ids; the members divide the shards
-(:mod:`recipes.primitives.partitioner.partitioner`). Messages with the same key are handled one after the other, in
-their order; all others may be handled at the same time, and a slow one holds up nobody.
+The topic is sharded by message id prefix, and the shards are assigned to the members
+(:mod:`recipes.primitives.partitioner.partitioner`). Messages with the same key are processed sequentially, in order.
+All others can be processed concurrently, without head-of-line blocking.
 
-Keys, below ``topics.groups/<topic>/<group>/``:
+Keys, under ``topics.groups/<topic>/<group>/``:
 
-- ``begin`` is made by the first member, with "oldest" or "new"; its create revision is the group's beginning;
-- ``shards/<number>``: how far the group is in a shard: :mod:`recipes.pubsub.consumer_group.offsets`;
-- ``lost``: how many messages retention deleted before they were handled:
+- ``begin``: "oldest" or "new", written by the first member; its create revision is the group's start;
+- ``shards/<number>``: the group's committed offsets in a shard: :mod:`recipes.pubsub.consumer_group.offsets`;
+- ``lost``: the number of unprocessed messages that retention deleted:
   :mod:`recipes.pubsub.consumer_group.lost_messages`.
 
-Messages that failed too often are put aside: :mod:`recipes.pubsub.consumer_group.dead_letters`.
+Messages that fail too often are dead-lettered: :mod:`recipes.pubsub.consumer_group.dead_letters`.
 
-What a loop handled is stored in the background, one txn for all that came meanwhile. What a member handled in the last
-tenth of a second before its process died may be handed out again.
+Offsets are committed in the background, in batches. Messages processed in the last 0.1 s before a crash may be
+redelivered.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ from recipes.pubsub.subscriber import Message, Resync
 logger = logging.getLogger("recipes.groupsubscriber")
 
 RETRY_SECONDS_MIN = 1.0
-"""Pause before a failed message is handed out again; four times as long after each further failure."""
+"""Backoff before a failed message is first redelivered. It quadruples after each further failure."""
 
 DRAIN_SECONDS = 30.0
-"""How long the messages in hand may take when another member is to have their shard, unless ``run`` says it."""
+"""How long in-flight messages may take when their shard is reassigned, unless ``run`` overrides it."""
 
 
 def _text(show: Callable[[object], str], reason: object) -> str:
-    """Return why a message failed. A broken ``__repr__`` or ``__str__`` must not keep it from being settled."""
+    """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
     try:
         return show(reason)
     except Exception as error:
@@ -65,14 +65,14 @@ def _text(show: Callable[[object], str], reason: object) -> str:
 
 
 class Delivery:
-    """A message that this member has to handle; made by :class:`GroupSubscriber`.
+    """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
-    ``async with`` it: when the body ends well the message is handled, which is stored in the background; when the body
-    raises the message comes again. Or call :meth:`done` or :meth:`failed`, which return when it is stored.
+    ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
+    body raises, the message is redelivered. Or call :meth:`done` or :meth:`failed`, which wait for the commit.
 
     Attributes:
         message: The message.
-        tries: How often it failed before.
+        tries: The number of earlier failed attempts.
     """
 
     def __init__(self, shard: Shard, message: Message, tries: int) -> None:
@@ -82,15 +82,15 @@ class Delivery:
         self._settled = False
 
     def guard(self) -> Compare:
-        """Return the condition that this member still has the message's shard, for txns that handle the message."""
+        """Return the txn condition that this member still owns the message's shard."""
         return self._shard.partition.guard()
 
     async def done(self) -> None:
-        """Say that the message is handled; return when that is stored.
+        """Acknowledge the message and wait for the commit.
 
         Raises:
-            SessionLostError: the shard was lost meanwhile; another member gets the message again.
-            ClientError: the servers refused to store it; it is tried again in the background.
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
         """
         if not self._settled:
             self._settled = True
@@ -98,11 +98,11 @@ class Delivery:
             await self._shard.stored()
 
     async def failed(self, reason: str = "") -> None:
-        """Say that the message failed: it comes again after a pause, or is put aside after too many tries.
+        """Report a failed attempt. The message is redelivered with backoff, or dead-lettered after its last attempt.
 
         Raises:
-            SessionLostError: the shard was lost meanwhile; another member gets the message again.
-            ClientError: the servers refused to store it; it is tried again in the background.
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
         """
         if not self._settled:
             self._settled = True
@@ -110,17 +110,17 @@ class Delivery:
             await self._shard.stored()
 
     async def reject(self, reason: str = "") -> None:
-        """Put the message aside at once, since another try would not help. Raises what :meth:`failed` does."""
+        """Dead-letter the message immediately, without further retries. Raises the same errors as :meth:`failed`."""
         if not self._settled:
             self._settled = True
             self._shard.failed(self.message, _text(str, reason), final=True)
             await self._shard.stored()
 
     async def release(self) -> None:
-        """Give the message back as if it had never been handed out: the try does not count."""
+        """Return the message for redelivery without counting this attempt."""
         if not self._settled:
             self._settled = True
-            self._shard.give_back(self.message)
+            self._shard.requeue(self.message)
 
     async def __aenter__(self) -> Message:
         return self.message
@@ -137,7 +137,7 @@ class Delivery:
             try:
                 await self.failed(_text(repr, error))
             except RecipeError as refused:
-                logger.info("%s", refused)  # the body's error says more
+                logger.info("%s", refused)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed
             await self.release()
 
@@ -146,13 +146,13 @@ class Delivery:
 
 
 class GroupSubscriber(Openable):
-    """A member of a consumer group; made by ``Topic.consume``.
+    """A member of a consumer group. Created by ``Topic.consume``.
 
-    An async iterator of :class:`Delivery`. Several tasks may read it, to handle messages at the same time.
+    An async iterator of :class:`Delivery`. Several tasks may iterate over it to process messages concurrently.
 
     Attributes:
         group: The group's name.
-        last_gap: Where messages were trimmed before the group had handled them; None if that never happened.
+        last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
 
@@ -176,7 +176,7 @@ class GroupSubscriber(Openable):
         keep: float | timedelta | None = None,
     ) -> None:
         if "@" in group:
-            raise ValueError(f"group name {group!r}: give a name without @")
+            raise ValueError(f"group name {group!r}: must not contain @")
         self.group = plain_name("group", group)
         self.last_gap: Resync | None = None
         self._client = client
@@ -210,15 +210,15 @@ class GroupSubscriber(Openable):
         return Partitioner(self._client, self._keys.partitioner(self.group), self._shards, ttl=self._ttl)
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
-        """Return the next message to handle.
+        """Wait for the next delivery.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
+            TimeoutError: no message arrived within the timeout.
             StopAsyncIteration: the subscription was closed.
-            ForkedError: it was opened before the fork.
+            ForkedError: the subscription was opened in the parent process.
         """
         async with TimeLimit(timeout, lambda time: f"no message for group {self.group!r} in {time}"):
             return await self.__anext__()
@@ -232,7 +232,7 @@ class GroupSubscriber(Openable):
                 raise StopAsyncIteration
             if self._origin is not None:
                 self._origin.check(f"the subscription of group {self.group!r}")
-            self._taking = True  # before looking for suspects: see recipes._core.crash_isolation
+            self._taking = True  # set before checking for suspects: see recipes._core.crash_isolation
             delivery = self._take_suspect() if self._is_worker and is_isolating() else self._take()
             self._taking = False
             if delivery is not None:
@@ -246,15 +246,16 @@ class GroupSubscriber(Openable):
 
     @property
     def _is_worker(self) -> bool:
-        """Whether this member takes part in running suspects alone. An application's own loop may hold a message while
-        it waits for something else, so it does only for its own suspects."""
+        """Whether this member takes part in crash isolation. An application's own loop may hold a message while waiting
+        for something else, so it takes part only for its own suspects.
+        """
         return bool(self._drains) or self._turn.locked()
 
     def _is_busy(self) -> bool:
         return self._is_worker and (self._taking or any(shard.is_busy for shard in self._working.copy()))
 
     def _take_suspect(self) -> Delivery | None:
-        """Return this member's suspect if it is its turn; otherwise look again soon."""
+        """Return this member's suspect if it may run now; otherwise schedule another poll."""
         for shard in self._working:
             if shard.is_isolating and (message := shard.take()) is not None:
                 return Delivery(shard, message, shard.tries(message))
@@ -264,7 +265,7 @@ class GroupSubscriber(Openable):
         return None
 
     def _take(self) -> Delivery | None:
-        """Return a message of the next shard that has one, so that no shard waits for another."""
+        """Return a message from the next shard that has one, round-robin, so that no shard starves."""
         while self._ready:
             shard = self._ready.popleft()
             message = shard.take()
@@ -275,7 +276,7 @@ class GroupSubscriber(Openable):
         return None
 
     def _offered(self, shard: Shard) -> None:
-        """Note that a shard may have messages."""
+        """Mark a shard as possibly having messages."""
         if not shard.offered:
             shard.offered = True
             self._ready.append(shard)
@@ -285,7 +286,9 @@ class GroupSubscriber(Openable):
         self.last_gap = gap
         if not gap.trimmed:
             logger.warning(
-                "group %s of topic %s: the store began anew; the oldest message comes next", self.group, self._keys.name
+                "group %s of topic %s: the store was reset; restarting from the oldest message",
+                self.group,
+                self._keys.name,
             )
             return
         logger.warning(
@@ -305,24 +308,23 @@ class GroupSubscriber(Openable):
         drain: float | timedelta = DRAIN_SECONDS,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Run ``handler(message)`` as a task for each message, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(message)`` for each message, until :meth:`stop`, cancellation or Ctrl-C.
 
-        A message whose handler raises is logged with its traceback and tried again later; the others go on, except
-        those with the same key, which wait. Servers that are away are waited for, from the start on. At its end it
-        takes no more messages, and waits for the handlers under way. It joins the group and leaves it, unless the
-        subscription is open already, and may be called again.
+        If the handler raises, the traceback is logged and the message is retried later; only messages with the same key
+        wait for it. Requests are retried while the cluster is unreachable, including at startup. On shutdown the member
+        stops taking messages and waits for running handlers. This method joins and leaves the group unless the
+        subscription is already open, and can be called again after it returns.
 
         Args:
-            handler: Handles one message, which is done when it returns.
-            concurrency: How many messages are handled at a time.
-            retry_delay: As for ``Topic.consume``, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped, or when their shard moves
-                to another member. Then they are cancelled; a blocking one is waited for, and its outcome counts.
-            timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
-                no limit when None.
+            handler: Processes one message. The message is acknowledged when the handler returns.
+            concurrency: The maximum number of messages processed concurrently.
+            retry_delay: Overrides the ``retry_delay`` of ``Topic.consume``.
+            drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
+                cancelled; a blocking handler is waited for, and its outcome counts.
+            timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
             RuntimeError: the subscription was closed.
 
         ::
@@ -339,7 +341,7 @@ class GroupSubscriber(Openable):
 
         seconds = duration("drain", drain, zero=True)
         if self._closed and not self._opened_by_run:
-            raise RuntimeError(f"{self!r} was closed: open it again, or make a new one with Topic.consume")
+            raise RuntimeError(f"{self!r} was closed: open it again, or create a new one with Topic.consume")
 
         def handle_message(delivery: Delivery) -> Awaitable[None]:
             task, handlers = asyncio.current_task(), delivery._shard.handlers
@@ -365,9 +367,9 @@ class GroupSubscriber(Openable):
                     await self._leave()
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: take no new messages and wait for running handlers.
 
-        If there is none, the next one returns at once. May be called by a signal's handler.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         self._runs.stop()
 
@@ -378,41 +380,41 @@ class GroupSubscriber(Openable):
                 await self._open()
                 return
             except ClientError as error:
-                self._partitioner = self._new_partitioner()  # each is opened once
+                self._partitioner = self._new_partitioner()  # a partitioner cannot be reopened
                 await retry.after(error)
 
     async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
-        """Return messages that the group put aside, oldest first.
+        """Return the group's dead letters, oldest first.
 
         Args:
-            limit: At most so many.
+            limit: The maximum number to return.
             timeout: Deadline in seconds.
         """
         return await self._letters.read(limit=limit, timeout=timeout)
 
     async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
-        """Have the group handle dead letters once more, with their tries forgotten: those with these ids, or all.
+        """Redeliver dead letters to the group, and reset their attempt counts.
 
-        The group need not be joined. Each comes to the member that has its shard, after others with the same key that
-        were published later.
+        This does not require joining the group. Each message goes to the owner of its shard, and arrives after messages
+        with the same key that were published later.
 
         Args:
-            ids: The messages' ids.
+            ids: The messages' ids. Defaults to all dead letters.
             timeout: Deadline of each request in seconds.
 
         Returns:
-            How many were given back.
+            The number of messages requeued.
         """
         return await self._letters.revive(ids, timeout)
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the group with its progress and dead letters, atomically; return the number of keys removed.
+        """Atomically delete the group's offsets and dead letters. Return the number of keys removed.
 
-        The topic's messages stay. The group need not be joined.
+        The topic's messages are kept. This does not require joining the group.
 
         Args:
-            force: Delete it even if members are running. They keep running, and start again with the oldest message.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if members are running. They keep running, and restart from the oldest message.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: members are running; nothing was deleted.
@@ -427,14 +429,14 @@ class GroupSubscriber(Openable):
             timeout=timeout,
         )
 
-    # life
+    # lifecycle
 
     async def open(self) -> Self:
         """Join the group.
 
         Raises:
-            SizeConflictError: the other members divide the topic into another number of shards.
-            ClientError: the servers could not be asked.
+            SizeConflictError: the other members use a different number of shards.
+            ClientError: a request was rejected or the cluster is unreachable.
         """
         self._opened_by_run = False
         await self._open()
@@ -446,7 +448,7 @@ class GroupSubscriber(Openable):
             self._partitioner = self._new_partitioner()
         self._origin = Origin()
         await opening(self._client, self._join(), lambda _: self._partitioner.close())
-        self._replay = True  # if the store begins anew, all that is in it came after this
+        self._replay = True  # if the store is reset, all its messages are newer than this
         self._task = asyncio.get_running_loop().create_task(self._run(), name=f"recipes-consume {self._base}")
         self._task.add_done_callback(self._ended)
 
@@ -455,7 +457,7 @@ class GroupSubscriber(Openable):
         await self._partitioner.open()
 
     async def _find_begin(self) -> int:
-        """Return the offset after which the group begins, and write down which it is if nobody did."""
+        """Return the offset after which the group starts, storing it first if the group is new."""
         begin = self._base + BEGIN
         result = await self._client.txn(
             when=[CreateRevision(begin) == 0],
@@ -508,10 +510,10 @@ class GroupSubscriber(Openable):
             self._working.discard(shard)
 
     async def close(self) -> None:
-        """Leave the group. Messages that were handed out and not done go to other members.
+        """Leave the group. Unacknowledged messages are redelivered to other members. Idempotent.
 
-        May be called again. While the servers are away this goes on in the background, after the client's timeout or
-        soon after a cancellation; messages that were handled last may come again then.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background. The most recently processed messages may then be redelivered.
         """
         self._opened_by_run = False
         await self._leave()
@@ -519,14 +521,14 @@ class GroupSubscriber(Openable):
     async def _leave(self) -> None:
         self._closed = True
         if self._origin is not None and self._origin.is_parent:
-            return  # all there is belongs to the parent
+            return  # all resources belong to the parent
         self._ready.clear()
         self._condition.notify_all()
         await closing(self._client, self._close(self._working, self._task, self._partitioner))
 
     @staticmethod
     async def _close(shards: set[Shard], task: asyncio.Task[None] | None, partitioner: Partitioner) -> None:
-        """Leave; this may go on in the background while the subscription is opened again."""
+        """Leave the group. This may continue in the background while the subscription is reopened."""
         await asyncio.gather(*(shard.close() for shard in shards if shard.is_working))
         if task is not None:
             task.cancel()

@@ -36,7 +36,7 @@ FOLDED_BUCKETS = 50
 
 
 def lost_count(value: bytes) -> int:
-    """Return the number of lost messages that a group's ``lost`` key stands for."""
+    """Return the number of lost messages from the value of a group's ``lost`` key."""
     return max(0, _balance(value))
 
 
@@ -75,7 +75,7 @@ async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | time
     )
 
     def unhandled(shards: Sequence[ShardProgress]) -> int:
-        # The furthest shard stands for the group: an idle shard's record stays behind although it misses nothing.
+        # Use the furthest shard: an idle shard's record lags although it has missed nothing.
         reached = max(keys.gone(floor, ()), *(max(shard.offset, shard.through) for shard in shards))
         return sum(_estimate_after(bucket, reached) for bucket in expired)
 

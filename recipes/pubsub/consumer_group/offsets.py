@@ -1,31 +1,31 @@
-"""How far a consumer group is in one shard: the record in the shard's key, and the books of the member that has it.
+"""A consumer group's progress in one shard: the committed record, and the owner's in-memory backlog.
 
-The record is JSON that people can read:
+The record is human-readable JSON:
 
-- ``offset``: everything up to this revision is handled;
-- ``left``, if something beyond the offset is handled: a bit for each revision after the offset, set where something is
-  left to do, up to the last revision that was handed out. Base64 of bitarray's compressed form (``sc_encode``);
-- ``tries``: how often the messages that failed did so, by id;
-- ``owner``: the fencing token of the member that works on the shard, removed when that member lets go;
-- ``ahead``: how many messages the owner may hand out before it writes the record again;
-- ``alone``: the message that is in hand when messages are handed out one at a time, see below.
+- ``offset``: all messages up to this revision are processed;
+- ``left``, if messages beyond the offset are processed: a bitmap of the revisions from the offset to the last delivered
+  one, set where messages are pending. Base64 of bitarray's compressed form (``sc_encode``);
+- ``tries``: the number of failed attempts, by message id;
+- ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
+- ``ahead``: how many messages the owner may deliver before it commits again;
+- ``alone``: the message that is in flight in isolation, see below.
 
-Set bits stand for what is *left*, not for what is handled. Most revisions belong to other shards and other programs,
-and have nothing to do here; what is left is at most :data:`LEFT_MAX` messages. So the field stays below 4 KiB however
-far the messages lie apart. When more is left, or the oldest of it lies :data:`SPAN_MAX` revisions back, the shard
-waits: a record that forgot something would hand it out again, or lose it.
+Set bits mark *pending* revisions, not processed ones. Most revisions belong to other shards or programs, and at most
+:data:`LEFT_MAX` messages are pending, so the field stays below 4 KiB however far apart the messages are. If more are
+pending, or the oldest is :data:`SPAN_MAX` revisions old, the shard pauses: an incomplete record would redeliver or lose
+messages.
 
-Members that only know ``offset``, ``tries`` and ``owner`` leave ``left`` out of what they write. Then all messages
-after the offset come again, which is allowed; none is lost.
+Older members that know only ``offset``, ``tries`` and ``owner`` omit ``left`` when they write. All messages after the
+offset are then redelivered, which is allowed; none is lost.
 
-Order: messages with the same key begin with the same 8 hexadecimal digits and are in hand one after the other, in their
-order. Nothing else waits for a slow message, or for one that is to be tried again.
+Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
+other message waits for a slow message or a retry.
 
-A member that died may have been killed by a message. What it may have had in hand is under suspicion: those messages
-are handed out alone in the process, and the record names each one before. So after the next death it is known which
-message it was; it is counted as a failed try.
+A member may have been killed by a poison message, so every message it may have had in flight is a suspect. Suspects run
+alone in the process, and the record names each one beforehand. A second crash therefore identifies the message, and
+counts as a failed attempt.
 
-What must not live here: the loop, the clock, the store.
+This module must not use the event loop, the clock or the store.
 """
 
 from __future__ import annotations
@@ -43,38 +43,39 @@ from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 
 LEFT_MAX = 1000
-"""Messages of a shard that are in hand, fail or wait behind such a one, before the shard waits: 4 KiB of the record."""
+"""Maximum in-flight, failing or blocked messages before the shard pauses. Bounds the record to 4 KiB."""
 
 SPAN_MAX = 1 << 24
-"""Revisions between the oldest of them and the newest: 2 MiB of bits for a moment, whenever the record is written."""
+"""Maximum revisions between the oldest and newest pending message. Each commit briefly needs a 2 MiB bitmap."""
 
 FAILING_MAX = 100
-"""Messages that wait for another try before their shard waits: when all fail, the fault is not the messages'."""
+"""Maximum messages awaiting a retry before the shard pauses. If all messages fail, the cause lies elsewhere."""
 
 AHEAD_MIN = 16
 AHEAD_MAX = 512
-"""Messages handed out before the record says so. More when they are handled fast, so that nobody waits for a write; few
-when they are slow, since after a death that many are under suspicion."""
+"""Messages delivered ahead of the committed record. The window grows for fast handlers, so that they do not wait for
+commits, and shrinks for slow ones, because after a crash all these messages are suspects.
+"""
 
 READ_MAX = 1000
-"""Messages read and not handed out, before reading pauses."""
+"""Maximum prefetched messages before reading pauses."""
 
 READ_BYTES_MAX = 4 * 1024 * 1024
-"""The same in bytes."""
+"""Maximum prefetched bytes before reading pauses."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardProgress:
-    """The record in a shard's key.
+    """The committed record of a shard.
 
     Attributes:
-        offset: Everything up to this revision is handled.
-        left: Revisions after the offset where something is left to do, in order; all others up to ``through`` are done.
-        through: The last revision that was handed out, the offset when nothing after it was.
-        tries: How often messages failed, by id.
-        owner: The fencing token of the member that has the shard, 0 when nobody has.
-        alone: The message that is handed out alone, empty when several may be in hand.
-        ahead: How many messages beyond ``through`` the owner may have handed out.
+        offset: All messages up to this revision are processed.
+        left: The pending revisions after the offset, in order. All others up to ``through`` are processed.
+        through: The last delivered revision, or the offset if nothing after it was delivered.
+        tries: The number of failed attempts, by message id.
+        owner: The fencing token of the shard's owner, or 0 if it has none.
+        alone: The id of the message that runs in isolation, or empty.
+        ahead: How many messages beyond ``through`` the owner may have delivered.
     """
 
     offset: int
@@ -109,10 +110,10 @@ class ShardProgress:
 
     @classmethod
     def decode(cls, record: bytes) -> ShardProgress:
-        """Read a record.
+        """Parse a record.
 
         Raises:
-            ValueError: it is none.
+            ValueError: the record is invalid.
         """
         try:
             parsed = json.loads(record)
@@ -125,15 +126,15 @@ class ShardProgress:
                 left = [offset + 1 + place for place in bits.search(1)]
                 through += len(bits)
             owner, alone = int(parsed.get("owner", 0)), str(parsed.get("alone", ""))
-            # Members of the first release have one message in hand, and do not say so.
+            # Members of the first release have one message in flight, and omit "ahead".
             return cls(offset, left, through, tries, owner, alone, int(parsed.get("ahead", 1 if owner else 0)))
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
-            raise ValueError(f"no progress of a consumer group: {record[:80]!r} ({error!r})") from error
+            raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error
 
 
 @dataclass(frozen=True, slots=True)
-class Aside:
-    """A message to put aside: how often it failed, and why the last time."""
+class PendingLetter:
+    """A message to be dead-lettered, with its attempt count and last error."""
 
     message: Message
     tries: int
@@ -141,23 +142,22 @@ class Aside:
 
 
 class Backlog:
-    """What a member knows of a shard's messages: read, in hand, failing, or handled out of order.
+    """The owner's state of a shard's messages: prefetched, in flight, failing, or processed out of order.
 
     Args:
-        progress: The record as it was found.
-        tries_max: So many failures, and a message is put aside.
+        progress: The record found at takeover.
+        tries_max: The number of attempts before a message is dead-lettered.
 
     Attributes:
-        in_hand: The messages that a handler has, by id.
-        aside: Messages that failed too often; who takes one out calls :meth:`was_put_aside`.
-        ended: Revived messages that are settled: their keys are to go together with the next record; see
-            :meth:`forget`.
-        settled: The offset and the number of messages of each revision that was completed; the caller empties it.
+        in_flight: The messages being processed, by id.
+        dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
+        ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
+        settled: The offset and message count of each completed revision. The caller clears it.
     """
 
     def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
-        self.in_hand: dict[str, Message] = {}
-        self.aside: deque[Aside] = deque()
+        self.in_flight: dict[str, Message] = {}
+        self.dead: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
         self.settled: list[tuple[int, int]] = []
         self._sizes: dict[int, int] = {}
@@ -168,7 +168,7 @@ class Backlog:
         self._tries = dict(progress.tries)
         self._through = max(progress.through, progress.offset)
         self._left = dict.fromkeys(progress.left, 0)
-        """Messages to be settled by revision, oldest first; 0 for those that the record has and nobody read yet."""
+        """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
         self._known_through = self._through
         self._unread = deque(progress.left)
         self._read: deque[list[Message]] = deque()
@@ -182,20 +182,20 @@ class Backlog:
         self._admitted_stored = 0
         self._died = progress.owner != 0
         self._guessing = self._died and not progress.alone
-        if progress.alone:  # it was in hand, nothing else was
+        if progress.alone:  # it was the only message in flight
             self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
         self._suspects_ahead = progress.ahead
         self._ahead = AHEAD_MIN
         self._suspects: set[str] = set()
         self._alone = ""
         self._isolated: Message | None = None
-        """The suspect that is named, until it is handed out."""
+        """The suspect named in the record, until it is delivered."""
         self._alone_stored = ""
         self._written = ("", 0, AHEAD_MIN)
         self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
-        """Note that the first record that :meth:`progress` returned is written, at this revision."""
+        """Record that the first result of :meth:`progress` was committed at ``revision``."""
         self._taken_over_at = revision
         self.stored()
 
@@ -203,17 +203,17 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        """Whether enough is read for now."""
+        """Whether the prefetch buffer is full."""
         return self._read_count >= READ_MAX or self._read_bytes >= READ_BYTES_MAX
 
     def read(self, messages: list[Message]) -> None:
-        """Take note of all messages of the next revision."""
+        """Add all messages of the next revision."""
         self._read.append(messages)
         self._read_count += len(messages)
         self._read_bytes += sum(len(message.value) for message in messages)
 
     def read_through(self, revision: int) -> None:
-        """Take note that there are no more messages up to a revision than were read."""
+        """Record that all messages up to ``revision`` have been read."""
         if not self._read:
             self._forget_before(revision + 1)
             if not self._left:
@@ -224,13 +224,13 @@ class Backlog:
                 self._unseen.clear()
 
     def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
-        """Take messages that were put aside and are to be handled once more; those that are known already are skipped.
+        """Add revived dead letters, skipping those that are already known.
 
-        Each is handed out alone: it may be one that its handlers died of.
+        Each runs in isolation, because it may have crashed its handlers.
 
         Args:
             messages: The messages.
-            are_all: Whether there are no others.
+            are_all: Whether these are all revived messages.
         """
         for message in messages:
             if (message.id, message.offset) in self._revived:
@@ -238,22 +238,22 @@ class Backlog:
             self._revived.add((message.id, message.offset))
             self._unseen.discard(message.id)
             if self._may_be_handed_out(message):
-                self._line_up(message)
+                self._enqueue(message)
         self._knows_revived = are_all
 
     def forget(self, message: Message) -> None:
-        """Note that the key of a revived message is gone."""
+        """Record that the key of a revived message was deleted."""
         self._revived.discard((message.id, message.offset))
 
     def _forget_before(self, revision: int) -> None:
-        """Forget messages that the record has as left, and that were trimmed: they will not come."""
+        """Drop pending revisions that were trimmed and so will never be read."""
         while self._unread and self._unread[0] < revision:
             del self._left[self._unread.popleft()]
 
-    # handing out
+    # delivery
 
     def take(self) -> Message | None:
-        """Return the next message to handle, None when there is none or the shard has to wait."""
+        """Return the next message to process, or None if there is none or the shard is paused."""
         while not self._free and self._read:
             self._forget_before(self._read[0][0].offset)  # first, or a deleted message could count against SPAN_MAX
             if not self._may_go_on():
@@ -265,36 +265,36 @@ class Backlog:
         if not self._alone and self._free and self._free[0].id not in self._suspects:
             message = self._free.popleft()
         if message is not None:
-            self.in_hand[message.id] = message
+            self.in_flight[message.id] = message
         return message
 
     @property
     def suspect(self) -> Message | None:
         """The next message, if it waits for :meth:`isolate`."""
-        waits = self._free and self._free[0].id in self._suspects and not (self.in_hand or self._alone)
+        waits = self._free and self._free[0].id in self._suspects and not (self.in_flight or self._alone)
         return self._free[0] if waits else None
 
     def isolate(self) -> None:
-        """Name the :attr:`suspect` in the next record, and hand it out then; call it when nothing else runs."""
+        """Name the :attr:`suspect` in the next record and deliver it after the commit. Call when nothing else runs."""
         if self.suspect is not None:
             self._isolated = self._free.popleft()
             self._alone = self._isolated.id
 
     @property
     def is_isolating(self) -> bool:
-        """Whether a death would be blamed on a message of this shard."""
+        """Whether a crash would be attributed to a message of this shard."""
         return bool(self._alone or self._alone_stored)
 
     @property
     def must_be_stored(self) -> bool:
-        """Whether messages wait until the record is written."""
+        """Whether messages are waiting for a commit."""
         ahead = self._admitted - self._admitted_stored
         return ahead >= self._ahead // 2 or self._alone != self._alone_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
-        """Whether more has ended than is stored together with the next record."""
-        return bool(self.aside or self.ended)
+        """Whether dead letters or deletions are left over for a later commit."""
+        return bool(self.dead or self.ended)
 
     def _may_go_on(self) -> bool:
         ahead = self._admitted - self._admitted_stored
@@ -303,14 +303,14 @@ class Backlog:
         return not self._left or self._read[0][0].offset - next(iter(self._left)) < SPAN_MAX
 
     def _admit(self, messages: list[Message]) -> None:
-        """Enter the messages of a revision into the books, and let those go out that need not wait."""
+        """Start tracking the messages of a revision, and queue them for delivery."""
         self._read_count -= len(messages)
         self._read_bytes -= sum(len(message.value) for message in messages)
         offset = messages[0].offset
         if self._unread and self._unread[0] == offset:
             self._unread.popleft()
         elif offset <= self._known_through:
-            return  # handled by an earlier owner
+            return  # processed by a previous owner
         self._left[offset] = self._sizes[offset] = len(messages)
         self._through = max(self._through, offset)
         self._open += len(messages)
@@ -321,10 +321,10 @@ class Backlog:
         for message in messages:
             self._unseen.discard(message.id)
             if not self._died or self._examine(message):
-                self._line_up(message)
+                self._enqueue(message)
 
-    def _line_up(self, message: Message) -> None:
-        """Let a message go out when those before it with the same key are settled."""
+    def _enqueue(self, message: Message) -> None:
+        """Queue a message for delivery behind earlier messages with the same key."""
         behind = self._behind.get(message.id[:KEY_DIGITS])
         if behind is None:
             self._behind[message.id[:KEY_DIGITS]] = deque()
@@ -333,65 +333,64 @@ class Backlog:
             behind.append(message)
 
     def _examine(self, message: Message) -> bool:
-        """Look at a message that the last owner may have died of; return whether to hand it out again."""
+        """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
         if not self._may_be_handed_out(message):
             return False
         if self._guessing:
             self._guessing = False
-            # The oldest in hand, as a rule. A guess is made once, and never costs a message its last try.
+            # Usually the oldest in flight. Guess only once, and never use up a message's last attempt.
             if message.id not in self._tries and self._tries_max > 1:
                 self._tries[message.id] = 1
         return True
 
     def _may_be_handed_out(self, message: Message) -> bool:
-        """Suspect a message, and put it aside if its handlers died too often."""
+        """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
         self._suspects.add(message.id)
         tries = self._tries.get(message.id, 0)
         if tries < self._tries_max:
             return True
-        self.aside.append(Aside(message, tries, "the members that handled it died"))
+        self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
         return False
 
     # settling
 
     def tries(self, message: Message) -> int:
-        """Return how often a message failed."""
+        """Return the number of failed attempts of a message."""
         return self._tries.get(message.id, 0)
 
     def done(self, message: Message) -> None:
-        """Note that a message is handled."""
+        """Mark a message as processed."""
         self._let_go(message)
         self._settle(message)
         self._next_behind(message)
 
     def failed(self, message: Message, reason: str, *, final: bool = False) -> bool:
-        """Note that a message failed; return whether to call :meth:`retry` after a pause. If not, it is in
-        ``aside``."""
+        """Count a failed attempt. Return True to call :meth:`retry` after a backoff, False if it moved to ``dead``."""
         self._let_go(message)
         tries = self._tries[message.id] = self._tries.get(message.id, 0) + 1
         if final or tries >= self._tries_max:
-            self.aside.append(Aside(message, tries, reason))
+            self.dead.append(PendingLetter(message, tries, reason))
             self._next_behind(message)
             return False
         self._failing += 1
         return True
 
     def retry(self, message: Message) -> None:
-        """Hand a failed message out again."""
+        """Queue a failed message for redelivery."""
         self._failing -= 1
         self._free.appendleft(message)
 
-    def give_back(self, message: Message) -> None:
-        """Take back a message that was neither handled nor failed, to hand it out again."""
+    def requeue(self, message: Message) -> None:
+        """Queue a message for redelivery without counting an attempt."""
         self._let_go(message)
         self._free.appendleft(message)
 
-    def was_put_aside(self, message: Message) -> None:
-        """Note that a message of ``aside`` is written as a dead letter together with the next record."""
+    def dead_lettered(self, message: Message) -> None:
+        """Record that a message from ``dead`` is written as a dead letter in the next commit."""
         self._settle(message)
 
     def _let_go(self, message: Message) -> None:
-        del self.in_hand[message.id]
+        del self.in_flight[message.id]
         self._suspects.discard(message.id)
         if self._alone == message.id:
             self._alone = ""
@@ -417,25 +416,25 @@ class Backlog:
         else:
             del self._behind[key]
 
-    # storing
+    # committing
 
     def progress(self, owner: int) -> ShardProgress:
-        """Return the record to write.
+        """Return the record to commit.
 
         Args:
-            owner: The fencing token of the member that has the shard, 0 when it lets go.
+            owner: The fencing token of the shard's owner, or 0 when releasing the shard.
         """
         used, ahead = self._admitted - self._admitted_stored, self._ahead
         if used >= ahead // 2:
             ahead = min(2 * ahead, AHEAD_MAX)
         elif used < ahead // 8:
             ahead = max(ahead // 2, AHEAD_MIN)
-        alone = self._alone if owner else ""  # a member that lets go did not die of it
+        alone = self._alone if owner else ""  # a member that releases the shard has not crashed
         self._written = (alone, self._admitted, ahead)
         left = tuple(self._left)
         offset = left[0] - 1 if left else self._through
         return ShardProgress(offset, left, self._through, dict(self._tries), owner, alone, ahead if owner else 0)
 
     def stored(self) -> None:
-        """Note that the record that :meth:`progress` returned last is written."""
+        """Record that the last result of :meth:`progress` was committed."""
         self._alone_stored, self._admitted_stored, self._ahead = self._written

@@ -1,4 +1,4 @@
-"""A member of a consumer group whose handlers are programs, for ``kvctl topics consume``."""
+"""A consumer group member that runs external programs, for ``kvctl topics consume``."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscr
 
 
 class ProgramSubscriber(GroupSubscriber):
-    """A member that keeps a shard until its messages in hand are settled, since a program takes time to end.
+    """A member that keeps a shard until its in-flight messages are settled, because a program takes time to exit.
 
-    It is the handler that limits this time, once the claim is ``revoked``.
+    The handler must limit this time once the claim is ``revoked``.
     """
 
     async def join(self) -> None:
-        """Join the group; wait for servers that are away."""
+        """Join the group, retrying while the cluster is unreachable."""
         await self._open_when_possible()
 
     def claim_of(self, delivery: Delivery) -> Partition:
-        """Return the claim of a message's shard, which its program must not outlive."""
+        """Return the claim on a message's shard. The program must not outlive it."""
         return delivery._shard.partition
 
     def _hand_over_seconds(self) -> float:

@@ -1,11 +1,10 @@
-"""One shard of a consumer group while this member has it: reads its messages and stores how far they are handled.
+"""A shard owned by this member: reads its messages and commits its offsets.
 
-What is handed out, in which order, and what the record says is decided by
-:class:`recipes.pubsub.consumer_group.offsets.Backlog`. Here are the loop, the clock and the store: a task reads ahead,
-another one writes the shard's key whenever something changed.
+:class:`recipes.pubsub.consumer_group.offsets.Backlog` decides the delivery order and the record's content. This module
+does the I/O: one task prefetches messages, and another commits the record whenever it changes.
 
-The key is written under the condition that the writer still has the claim and knows what it replaces, so a member that
-was paused cannot turn the progress back. One txn at a time covers all that was handled since the last.
+A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
+One txn is in flight at a time, and covers everything processed since the previous one.
 """
 
 from __future__ import annotations
@@ -31,42 +30,42 @@ from recipes.errors import ClientError, CompactedError, RecipeError, SessionLost
 from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, DeadLetters
 from recipes.pubsub.consumer_group.lost_messages import count_handled_late, fold_expired
-from recipes.pubsub.consumer_group.offsets import Aside, Backlog, ShardProgress
+from recipes.pubsub.consumer_group.offsets import Backlog, PendingLetter, ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
 
 logger = logging.getLogger("recipes.groupsubscriber.shard")
 
 STORE_SECONDS = 0.05
-"""Pause after a record is written, for more messages to be stored with the next one."""
+"""Delay after a commit, to batch more messages into the next one."""
 
-ALONG_MAX = 90
-"""Writes of what is put aside or was revived, in one txn with the record, of at most 128 operations."""
+EXTRA_WRITES_MAX = 90
+"""Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
 
 REVIVED_MAX = 100
-"""Revived messages that are handed out again at a time."""
+"""Revived messages read per request."""
 
 RETRY_SECONDS_MAX = 320.0
-"""The longest pause before another try."""
+"""The maximum retry backoff."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardSettings:
-    """What the shards of a group's member have in common.
+    """Settings shared by all shards of a member.
 
     Attributes:
         client: The client.
         keys: The topic's keys.
         group: The group's name.
         letters: The group's dead letters.
-        shards: Into how many parts the topic is divided.
-        tries: So many failures, and a message is put aside.
-        begin: Returns the offset at which the group began, for a shard that nobody has had yet.
-        retry_delay: Returns the seconds before a second try.
-        drain: Returns the seconds that messages in hand may take once their shard is revoked.
-        turn: Held by the shard whose suspect is next to run alone.
-        on_ready: Told when the shard may have messages to hand out.
-        on_gap: Told when messages were trimmed before they were handled.
+        shards: The number of shards.
+        tries: The number of attempts before a message is dead-lettered.
+        begin: Returns the group's start offset, for a shard that has no record yet.
+        retry_delay: Returns the seconds before the first retry.
+        drain: Returns the seconds that in-flight messages may take once their shard is revoked.
+        turn: Held by the shard whose suspect runs in isolation next.
+        on_ready: Called when the shard may have messages to deliver.
+        on_gap: Called when messages were trimmed before they were processed.
     """
 
     client: Client
@@ -84,13 +83,13 @@ class ShardSettings:
 
 
 class Shard:
-    """A shard of a topic, as long as this member has its partition.
+    """A shard of a topic, for as long as this member owns its partition.
 
     Attributes:
-        partition: The claim.
-        is_working: Whether the shard was taken over, and hands out messages.
-        offered: Whether the member knows that there may be messages; the member's own mark.
-        handlers: The tasks in which ``run`` handles messages of this shard; the member keeps it current.
+        partition: The claim on the shard.
+        is_working: Whether the takeover is complete and the shard delivers messages.
+        offered: Whether the shard is in the member's ready list. Maintained by the member.
+        handlers: The tasks in which ``run`` processes this shard's messages. Maintained by the member.
     """
 
     def __init__(self, settings: ShardSettings, partition: Partition) -> None:
@@ -106,7 +105,7 @@ class Shard:
         self._stored_at = 0
         self._offset = 0
         self._letters: list[Put] = []
-        self._asides: list[Aside] = []
+        self._pending: list[PendingLetter] = []
         self._ended: list[Message] = []
         self._ended_at = 0
         self._waiters: list[asyncio.Future[None]] = []
@@ -124,7 +123,7 @@ class Shard:
     # for the member
 
     def take(self) -> Message | None:
-        """Return the next message to handle, None when there is none for now."""
+        """Return the next message to process, or None if none is available."""
         if not self.is_working:
             return None
         message = self._backlog.take()
@@ -138,33 +137,33 @@ class Shard:
 
     @property
     def is_busy(self) -> bool:
-        """Whether messages are in hand."""
-        return bool(self._backlog.in_hand)
+        """Whether messages are in flight."""
+        return bool(self._backlog.in_flight)
 
     @property
     def is_isolating(self) -> bool:
-        """Whether it is this shard's suspect that runs alone."""
+        """Whether this shard's suspect is running in isolation."""
         return self._backlog.is_isolating
 
     def tries(self, message: Message) -> int:
-        """Return how often a message failed."""
+        """Return the number of failed attempts of a message."""
         return self._backlog.tries(message)
 
     def done(self, message: Message) -> None:
-        """Note that a message is handled; :meth:`stored` waits until the store knows.
+        """Mark a message as processed. :meth:`stored` waits for the commit.
 
         Raises:
-            SessionLostError: the shard was lost or given up meanwhile.
+            SessionLostError: the shard was lost or released.
         """
         self._check(message)
         self._backlog.done(message)
         self._has_changed()
 
     def failed(self, message: Message, reason: str, *, final: bool = False) -> None:
-        """Note that a message could not be handled: it comes again after a pause, or is put aside.
+        """Count a failed attempt. The message is redelivered after a backoff, or dead-lettered.
 
         Raises:
-            SessionLostError: the shard was lost or given up meanwhile.
+            SessionLostError: the shard was lost or released.
         """
         self._check(message)
         if self._backlog.failed(message, reason, final=final):
@@ -176,17 +175,18 @@ class Shard:
         self._backlog.retry(message)
         self._offer()
 
-    def give_back(self, message: Message) -> None:
-        """Take back a message that was neither handled nor failed."""
+    def requeue(self, message: Message) -> None:
+        """Queue a message for redelivery without counting an attempt."""
         if not self._over:
-            self._backlog.give_back(message)
+            self._backlog.requeue(message)
             self._has_changed()
 
     def _check(self, message: Message) -> None:
         self.partition.check()
         if self._over:
             raise SessionLostError(
-                f"message {message.topic}/{message.id}: its shard was given up before it was settled; it comes again"
+                f"message {message.topic}/{message.id}: its shard was released before it was settled; it will "
+                "be redelivered"
             )
 
     def _has_changed(self) -> None:
@@ -201,11 +201,11 @@ class Shard:
             self._settings.on_ready(self)
 
     async def stored(self) -> None:
-        """Wait until all that is settled is stored.
+        """Wait until all settled messages are committed.
 
         Raises:
-            SessionLostError: the shard was lost before.
-            ClientError: the servers refused; it is tried again in the background.
+            SessionLostError: the shard was lost first.
+            ClientError: the commit failed; it is retried in the background.
         """
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
@@ -216,14 +216,14 @@ class Shard:
         self._changed.set()
         self._urgent.set()
 
-    # life
+    # lifecycle
 
     async def run(self) -> None:
-        """Work on the shard until it is revoked, and what is in hand is settled.
+        """Serve the shard until it is revoked and its in-flight messages are settled.
 
         Raises:
-            SessionLostError: it was lost.
-            ClientError: the servers refuse.
+            SessionLostError: the shard was lost.
+            ClientError: a permanent error occurred.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -247,11 +247,11 @@ class Shard:
             await closing(self._client, self.close())
 
     async def _drain(self, writer: asyncio.Task[None]) -> None:
-        """Wait for the messages in hand. Handlers that outlast the drain period end before the shard moves."""
+        """Wait for in-flight messages. Handlers that exceed the drain period are cancelled before the shard moves."""
         seconds = self._settings.drain()
         try:
             async with asyncio.timeout(seconds):
-                while self._backlog.in_hand and not writer.done():
+                while self._backlog.in_flight and not writer.done():
                     await self._settled.wait()
         except TimeoutError:
             logger.warning("%r: messages were not finished %g s after it was revoked", self.partition, seconds)
@@ -261,7 +261,7 @@ class Shard:
                 await asyncio.wait(self.handlers)
 
     async def _isolate(self) -> None:
-        """Let each suspect run while no other job of this process does."""
+        """Run each suspect while no other job of this process is running."""
         backlog = self._backlog
         while True:
             await self._suspected.wait()
@@ -284,7 +284,7 @@ class Shard:
             self._settings.on_ready(self)
 
     async def close(self) -> None:
-        """Store what was handled, and that this member does not have the shard any more. May be called again."""
+        """Commit the final progress and give up ownership of the shard. Idempotent."""
         self.is_working = False
         self._over = True
         if self._ending is None:
@@ -292,7 +292,7 @@ class Shard:
         try:
             await asyncio.wait({self._ending})
         except asyncio.CancelledError as error:
-            if error.args == (CUT_OFF,):  # the client ends
+            if error.args == (CUT_OFF,):  # the client is closing
                 self._ending.cancel()
             raise
 
@@ -307,7 +307,7 @@ class Shard:
                 await self._store(owner=False)
                 while self._backlog.has_more:
                     await self._store(owner=False)
-        except (RecipeError, RuntimeError) as failure:  # a RuntimeError says that the client is closed already
+        except (RecipeError, RuntimeError) as failure:  # a RuntimeError means that the client is already closed
             error = failure
         if self._subscriber is not None:
             self._subscriber.close()
@@ -335,14 +335,14 @@ class Shard:
                 continue
             settings.on_gap(found)
             if not found.trimmed:
-                raise SessionLostError(f"{self._key}: the store began anew; the shard is taken over again")
+                raise SessionLostError(f"{self._key}: the store was reset; the shard will be reloaded")
             try:
                 await shielded(fold_expired(self._client, settings.keys))  # before the record moves past the gap
             except ClientError as error:
                 logger.warning("topic %s: lost messages were not counted: %s", settings.keys.name, error)
 
     async def _read_revived(self) -> None:
-        """Hand out what was put aside and is to be handled once more, as it comes."""
+        """Watch for revived dead letters and deliver them."""
         letters = self._settings.letters
         first, end = letters.revived_in(self._settings.keys.span(self.partition.number, self._settings.shards))
         retry = Retry(logger, self._key)
@@ -350,7 +350,7 @@ class Shard:
             try:
                 page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
                 if page.revision < self._ended_at:
-                    continue  # it may have what ended meanwhile
+                    continue  # the page may contain messages that were settled meanwhile
                 self._backlog.revive(map(letters.revived, page), are_all=not page.more)
                 self._offer()
                 if page.more:
@@ -364,15 +364,15 @@ class Shard:
                 if is_transient(error) or isinstance(error, CompactedError):
                     await retry.backoff(error)
                     continue
-                # A role may not have these keys; the group works without them.
-                logger.warning("%s: dead letters that are given back do not come here: %s", self._key, error)
+                # The role may lack access to these keys; the group works without them.
+                logger.warning("%s: retried dead letters cannot be delivered to this member: %s", self._key, error)
                 self._backlog.revive((), are_all=True)
                 return
 
-    # the shard's key
+    # committing
 
     async def _take_over(self) -> bool:
-        """Read the group's progress and enter this member as the owner; return False if revoked before that."""
+        """Load the group's progress and record this member as the owner. Return False if revoked first."""
         retry = Retry(logger, self._key, stop=self.partition.revoked)
         while not self.partition.revoked.is_set():
             try:
@@ -384,7 +384,7 @@ class Shard:
             else:
                 self._backlog.taken_over(self._stored_at)
                 return True
-        self._loaded = False  # nothing was handled, so there is nothing to store
+        self._loaded = False  # nothing was processed, so there is nothing to commit
         return False
 
     async def _load(self) -> None:
@@ -396,8 +396,8 @@ class Shard:
         self._loaded = True
 
     async def _write(self) -> None:
-        """Keep the key up to date."""
-        retry = Retry(logger, f"{self._key}: what was handled could not be stored", level=logging.WARNING)
+        """Commit the record whenever it changes."""
+        retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING)
         while True:
             await self._changed.wait()
             try:
@@ -413,17 +413,17 @@ class Shard:
                 pass
 
     async def _store(self, *, owner: bool) -> None:
-        """Write the record, and wake those who wait for it.
+        """Commit the record and wake the waiters.
 
         Raises:
-            SessionLostError: the claim is gone.
-            ClientError: the servers refused.
+            SessionLostError: the claim was lost.
+            ClientError: the server rejected the commit.
         """
         self._changed.clear()
         self._urgent.clear()
         self._add_ends()
         waiters: list[asyncio.Future[None]] = []
-        if not self._backlog.has_more:  # else some wait for what the next txn has
+        if not self._backlog.has_more:  # otherwise some waiters depend on the next txn
             waiters, self._waiters = self._waiters, []
         if self._subscriber is not None:
             self._backlog.read_through(self._subscriber.position)
@@ -445,7 +445,7 @@ class Shard:
             self._ended_at = self._stored_at
             self._settled.notify_all()
         self._letters.clear()
-        self._asides.clear()
+        self._pending.clear()
         self._ended.clear()
         self._backlog.stored()
         self._written.notify_all()
@@ -461,7 +461,7 @@ class Shard:
             await shielded(count_handled_late(self._client, self._settings.keys, self._settings.group, late))
 
     async def _replace(self, record: bytes) -> int:
-        """Write the record; return the topic's floor at that moment."""
+        """Write the record and return the topic's floor at that revision."""
         keys = self._settings.keys
         retry = Retry(logger, self._key, on=is_outage)
         letters = self._settings.letters
@@ -480,8 +480,8 @@ class Shard:
                 result = await letters.write(self._letters, commit)
             except ClientError as error:
                 if self._letters and is_too_large(error):
-                    for aside in self._asides:
-                        await letters.write_singly(aside, self.partition.guard())
+                    for dead in self._pending:
+                        await letters.write_singly(dead, self.partition.guard())
                     self._letters.clear()
                 else:
                     await retry.after(error)
@@ -495,30 +495,30 @@ class Shard:
                 raise self.partition.lost_error()
             if found.value != record and ShardProgress.decode(found.value).owner != self.partition.fencing_token:
                 raise self.partition.lost_error()
-            self._stored_at = found.mod_revision  # an attempt of this member whose answer was lost
+            self._stored_at = found.mod_revision  # written by this member's earlier attempt, whose response was lost
             if found.value == record:
                 return floor
 
     def _add_ends(self) -> None:
-        """Choose what is written along with the record: the ends of revived messages, and new dead letters."""
-        if self._asides or self._ended:
-            return  # those of an attempt that failed go first
+        """Select the extra writes for this commit: deletions of revived messages, and new dead letters."""
+        if self._pending or self._ended:
+            return  # retry the writes of a failed commit first
         backlog = self._backlog
         size = 0
-        while backlog.ended and len(self._ended) < ALONG_MAX // 2:
+        while backlog.ended and len(self._ended) < EXTRA_WRITES_MAX // 2:
             self._ended.append(backlog.ended.popleft())
-        while backlog.aside and len(self._letters) + len(self._ended) < ALONG_MAX:
-            aside = backlog.aside[0]
-            message = aside.message
-            letter = self._settings.letters.letter(aside)
+        while backlog.dead and len(self._letters) + len(self._ended) < EXTRA_WRITES_MAX:
+            dead = backlog.dead[0]
+            message = dead.message
+            letter = self._settings.letters.letter(dead)
             size += sum(len(to_value(put.value)) for put in letter)
             if self._letters and size > LETTER_BYTES_MAX:
                 return
             self._letters += letter
-            self._asides.append(backlog.aside.popleft())
-            backlog.was_put_aside(message)
-            if backlog.ended and backlog.ended[-1] is message:  # its second end
+            self._pending.append(backlog.dead.popleft())
+            backlog.dead_lettered(message)
+            if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
                 self._ended.append(backlog.ended.pop())
             logger.error(
-                "%s/%s failed %d times and is put aside: %s", message.topic, message.id, aside.tries, aside.reason
+                "%s/%s is dead-lettered after %d attempts: %s", message.topic, message.id, dead.tries, dead.reason
             )

@@ -150,7 +150,7 @@ async def test_recipes_take_and_give_models(kv: Client) -> None:
     await topic.publish(LETTER)
     async with topic.subscribe(replay=True) as subscriber:
         assert (await subscriber.next(30)).json(Letter) == LETTER
-    with pytest.raises(TypeError, match="give a list"):
+    with pytest.raises(TypeError, match="pass a list"):
         await topic.publish_many({"to": "ada"})
 
     async def write(transaction: Transaction) -> bytes | None:

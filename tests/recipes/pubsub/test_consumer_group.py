@@ -542,7 +542,7 @@ async def test_bad_arguments(kv: Client) -> None:
         Topic(kv, "orders", keep_seconds=0)
     with pytest.raises(ValueError, match="tries=0"):
         topic.consume("billing", tries=0)
-    with pytest.raises(ValueError, match="without @"):
+    with pytest.raises(ValueError, match="must not contain @"):
         topic.consume("a@b")
     with pytest.raises(RuntimeError, match="not open"):
         await topic.consume("billing").next()

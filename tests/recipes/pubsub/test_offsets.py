@@ -24,7 +24,7 @@ class Group:
     def __init__(self, revisions: list[list[Message]]) -> None:
         self.revisions = revisions
         self.record = ShardProgress(0).encode()
-        self.aside: list[str] = []
+        self.dead: list[str] = []
         self.revived: list[Message] = []
         self.join()
 
@@ -41,10 +41,10 @@ class Group:
 
     def store(self, owner: int = 7) -> None:
         """Write the record, with what is put aside."""
-        while self.backlog.aside:
-            found = self.backlog.aside.popleft().message
-            self.aside.append(found.id)
-            self.backlog.was_put_aside(found)
+        while self.backlog.dead:
+            found = self.backlog.dead.popleft().message
+            self.dead.append(found.id)
+            self.backlog.dead_lettered(found)
         while self.backlog.ended:
             ended = self.backlog.ended.popleft()
             self.revived.remove(ended)
@@ -130,9 +130,9 @@ def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
     assert far.take() is not None
 
     many = Group([[message(offset, key=offset)] for offset in range(1, LEFT_MAX + 10)])
-    in_hand = list(iter(many.take, None))
-    assert len(in_hand) == LEFT_MAX
-    many.backlog.done(in_hand[500])
+    in_flight = list(iter(many.take, None))
+    assert len(in_flight) == LEFT_MAX
+    many.backlog.done(in_flight[500])
     assert many.take() is not None
     assert many.take() is None
 
@@ -162,25 +162,25 @@ def test_a_shard_waits_when_everything_fails() -> None:
 
 @pytest.mark.parametrize("poisonous", [1, 5, 84])
 @pytest.mark.parametrize("shape", ["one key", "many keys"])
-def test_a_message_that_kills_is_found_among_those_in_hand(poisonous: int, shape: str) -> None:
+def test_a_message_that_kills_is_found_among_those_in_flight(poisonous: int, shape: str) -> None:
     """Handlers take eight at a time, settle them in any order, and die of one message."""
     rng = random.Random(poisonous)
     group = Group([[message(offset, key=offset if shape == "many keys" else 0)] for offset in range(1, 200)])
     handled: Counter[int] = Counter()
     deaths = 0
     while True:
-        in_hand = [found for _ in range(8) if (found := group.take()) is not None]
-        if not in_hand:
+        in_flight = [found for _ in range(8) if (found := group.take()) is not None]
+        if not in_flight:
             break
-        if any(found.offset == poisonous for found in in_hand):
+        if any(found.offset == poisonous for found in in_flight):
             deaths += 1
             group.join()
             continue
-        for found in rng.sample(in_hand, len(in_hand)):
+        for found in rng.sample(in_flight, len(in_flight)):
             group.backlog.done(found)
             handled[found.offset] += 1
     group.store()
-    assert group.aside == [message(poisonous, key=poisonous if shape == "many keys" else 0).id]
+    assert group.dead == [message(poisonous, key=poisonous if shape == "many keys" else 0).id]
     assert handled.keys() == set(range(1, 200)) - {poisonous}
     assert deaths <= TRIES_MAX + 1
 
@@ -209,20 +209,20 @@ def test_a_revived_message_that_kills_is_put_aside_again_and_nothing_else_is_sus
     deaths = 0
     handled: Counter[int] = Counter()
     while True:
-        in_hand = [found for _ in range(8) if (found := group.take()) is not None]
-        if not in_hand:
+        in_flight = [found for _ in range(8) if (found := group.take()) is not None]
+        if not in_flight:
             break
-        if poison in in_hand:
-            assert in_hand == [poison]
+        if poison in in_flight:
+            assert in_flight == [poison]
             deaths += 1
             group.join()
             continue
-        for found in in_hand:
+        for found in in_flight:
             group.backlog.done(found)
             handled[found.offset] += 1
     group.store()
     assert deaths == TRIES_MAX
-    assert (group.aside, group.revived) == ([poison.id], [])
+    assert (group.dead, group.revived) == ([poison.id], [])
     assert handled.keys() == set(range(5, 50))
 
 
@@ -240,12 +240,12 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
     handled: list[str] = []
     stored: set[str] = set()
     since_stored: list[str] = []
-    in_hand: list[Message] = []
+    in_flight: list[Message] = []
     failing: list[Message] = []
 
     def join() -> None:
         group.join()
-        for things in (since_stored, in_hand, failing):
+        for things in (since_stored, in_flight, failing):
             things.clear()
 
     def store(owner: int = 7) -> None:
@@ -271,11 +271,11 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
             store()
         elif chance < 0.1 and failing:
             group.backlog.retry(failing.pop(rng.randrange(len(failing))))
-        elif chance < 0.5 and in_hand:
-            one = in_hand.pop(rng.randrange(len(in_hand)))
+        elif chance < 0.5 and in_flight:
+            one = in_flight.pop(rng.randrange(len(in_flight)))
             fate = rng.random()
             if fate < 0.05:
-                group.backlog.give_back(one)
+                group.backlog.requeue(one)
             elif fate < 0.1:
                 if group.backlog.failed(one, "an error"):
                     failing.append(one)
@@ -285,18 +285,18 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
                 since_stored.append(one.id)
         elif (found := group.backlog.take()) is not None:
             assert found.id not in stored, "handed out again after it was stored as handled"
-            assert all(found.id[:8] != other.id[:8] for other in in_hand), "two of one key at a time"
-            in_hand.append(found)
+            assert all(found.id[:8] != other.id[:8] for other in in_flight), "two of one key at a time"
+            in_flight.append(found)
         elif group.backlog.suspect is not None:
             group.backlog.isolate()
         elif group.backlog.must_be_stored:
             store()
-        elif not in_hand and not failing:
+        elif not in_flight and not failing:
             break
     store(owner=0)
-    assert set(handled) | set(group.aside) == set(by_id)
+    assert set(handled) | set(group.dead) == set(by_id)
     assert ShardProgress.decode(group.record) == ShardProgress(offset, [], offset)
     for key in range(10):
         mine = [name for name in dict.fromkeys(handled) if name.startswith(f"{key:08x}")]
-        first = [name for name in mine if name not in group.aside]
+        first = [name for name in mine if name not in group.dead]
         assert first == sorted(first, key=lambda name: (by_id[name].offset, name))
