@@ -1,6 +1,6 @@
-"""A barrier: while it is up, everybody who comes to it waits.
+"""A barrier: while it is held, all waiters block.
 
-Its key is ``<name>``, the layout of the barrier of etcd's Go recipes.
+Its key is ``<name>``, as in the barrier of etcd's Go recipes.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from recipes.client.types import LeaseLike
 
 
 class Barrier:
-    """A barrier on a name.
+    """A named barrier that blocks waiters until it is released.
 
     Args:
         client: The client.
-        name: The barrier's key, below the client's namespace.
+        name: The barrier's key, under the client's namespace.
 
     ::
 
@@ -37,18 +37,18 @@ class Barrier:
             raise ValueError("the name is empty")
 
     async def hold(self, *, lease: LeaseLike | None = None, timeout: float | timedelta | None = None) -> bool:
-        """Put the barrier up.
+        """Hold the barrier, so that waiters block.
 
         Args:
-            lease: What it hangs on, as a rule a session: it falls when its holder dies. It stays up until
-                :meth:`release` when None.
-            timeout: Deadline in seconds; the client's default when None.
+            lease: A lease or session that releases the barrier when it expires. By default the barrier is held until
+                :meth:`release`.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Returns:
-            Whether it was down before; somebody else holds it when False.
+            True if this call acquired the barrier, False if it was already held.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; :meth:`is_held` tells.
+            OutcomeUnknownError: the response was lost; check with :meth:`is_held`.
         """
         result = await self._client.txn(
             when=[Version(self._key) == 0], then=[Put(self._key, default_owner(), lease=lease)], timeout=timeout
@@ -56,35 +56,35 @@ class Barrier:
         return result.succeeded
 
     async def release(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Take the barrier down, whoever put it up: everybody who waits goes on.
+        """Release the barrier, regardless of who holds it, and wake all waiters.
 
         Returns:
-            Whether it was up.
+            Whether the barrier was held.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; :meth:`is_held` tells.
+            OutcomeUnknownError: the response was lost; check with :meth:`is_held`.
         """
         return (await self._client.delete(self._key, timeout=timeout)).deleted > 0
 
     async def is_held(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether the barrier is up."""
+        """Return whether the barrier is held."""
         return await self._client.get(self._key, timeout=timeout) is not None
 
     async def wait(self, *, timeout: float | timedelta | None = None) -> None:
-        """Wait until the barrier is down; return at once when it is.
+        """Wait until the barrier is released. Return immediately if it is not held.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it was still up.
+            TimeoutError: the barrier was not released within the timeout.
         """
 
         async def look() -> tuple[bool | None, bytes, int]:
             found = await self._client.range(self._key)
             return None if found else True, self._key, found.revision
 
-        await wait_until(self._client, look, deletes=True, timeout=timeout, what=f"{self} is still up")
+        await wait_until(self._client, look, deletes=True, timeout=timeout, what=f"{self} is still held")
 
     def __repr__(self) -> str:
         return f"Barrier({self.name!r})"

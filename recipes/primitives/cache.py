@@ -1,11 +1,11 @@
-"""Keys kept in memory: current, readable without asking a server; readers can follow what changes.
+"""An in-memory cache of a key prefix, kept current by a watch, with change notifications.
 
-The cache lists at a revision and follows from there (:mod:`recipes._core.prefix_mirror`). Reading it never blocks, also
-while the servers are away; ``stale_seconds`` says how old it may be.
+The cache lists the keys at one revision and watches from there (:mod:`recipes._core.prefix_mirror`). Reads never block,
+even while the cluster is unreachable; ``stale_seconds`` reports how stale they may be.
 
-Changes are told as differences: a reader that keeps up sees every change, and one that lags sees, for each key, the
-difference between what it was told last and what is there now. So a slow reader holds one entry a key at most, and
-still ends at the truth. Whoever needs each single event watches with ``Client.watch``.
+Changes are coalesced per key. A reader that keeps up sees every change; one that lags sees the difference between the
+last value it received and the current one. So a slow reader buffers at most one entry per key and still converges. Use
+``Client.watch`` to receive every event.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ ChangeKind: TypeAlias = Literal["added", "changed", "removed"]
 
 @dataclass(frozen=True, slots=True)
 class CacheChange:
-    """One difference.
+    """A change to one cached key.
 
     Attributes:
-        kind: What happened.
-        item: The key as it is now, or was last.
-        previous: What the reader was told before, None when the key is new to it.
-        revision: The revision at which the cache saw it.
+        kind: ``added``, ``changed`` or ``removed``.
+        item: The current key-value, or the last one if the key was removed.
+        previous: The key-value that the reader saw before, or None if the key is new to it.
+        revision: The revision at which the cache saw the change.
     """
 
     kind: ChangeKind
@@ -51,39 +51,39 @@ class CacheChange:
 
 
 class Changes(Reader):
-    """The differences of a cache, one at a time; an async iterator made by :meth:`Cache.changes`."""
+    """An async iterator of a cache's changes. Created by :meth:`Cache.changes`."""
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self._pending: dict[str, CacheChange] = {}
         self._condition = Condition(
-            "two readers share the same changes, and each would miss some: give each its own cache.changes()"
+            "two readers share one change iterator, and each would miss changes: give each its own cache.changes()"
         )
         self._closed = False
 
-    def _tell(self, change: CacheChange) -> None:
+    def _notify(self, change: CacheChange) -> None:
         before = self._pending.pop(change.key, None)
         if before is not None:
             previous = before.previous
             if change.kind == "removed" and previous is None:
-                return  # it came and went unseen
+                return  # added and removed before the reader saw it
             kind: ChangeKind = "removed" if change.kind == "removed" else "added" if previous is None else "changed"
             change = CacheChange(kind, change.item, previous, change.revision)
         self._pending[change.key] = change
         self._condition.notify_all()
 
     async def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
-        """Return the next difference.
+        """Wait for the next change.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopAsyncIteration: it was closed, or the cache was.
-            ClientError: the servers refused to tell more.
+            TimeoutError: nothing changed within the timeout.
+            StopAsyncIteration: the iterator or the cache was closed.
+            ClientError: the server rejected the watch.
         """
-        async with TimeLimit(timeout, lambda time: f"nothing changed below {self._cache.prefix!r} in {time}"):
+        async with TimeLimit(timeout, lambda time: f"nothing changed under {self._cache.prefix!r} in {time}"):
             return await self.__anext__()
 
     async def __anext__(self) -> CacheChange:
@@ -95,7 +95,7 @@ class Changes(Reader):
         return self._pending.pop(next(iter(self._pending)))
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator and end any pending iteration. Idempotent."""
         self._closed = True
         self._pending.clear()
         self._cache._readers.discard(ref(self))
@@ -103,12 +103,12 @@ class Changes(Reader):
 
 
 class Cache(Openable):
-    """All keys below a prefix, in memory; read like a dict from key to key-value.
+    """An in-memory copy of all keys under a prefix. Reads like a dict from key to key-value.
 
     Args:
         client: The client.
-        prefix: Where the keys are; ``"app"`` and ``"app/"`` both mean the keys below ``app/``, and never ``apple``.
-            Empty for all keys of the client's namespace.
+        prefix: The key prefix. ``"app"`` and ``"app/"`` both match the keys under ``app/``, but not ``apple``. Defaults
+            to the client's whole namespace.
 
     ::
 
@@ -123,7 +123,7 @@ class Cache(Openable):
         self.prefix = to_text(raw if not raw or raw.endswith(b"/") else raw + b"/")
         self._cut = len(client.namespace)
         self._known: dict[str, KeyValue] = {}
-        self._readers: set[ref[Changes]] = set()  # weak: a loop over changes() that is left by break closes nothing
+        self._readers: set[ref[Changes]] = set()  # weak, because breaking out of a loop does not close the reader
         self._condition = Condition()
         self._mirror = Mirror(client, to_bytes(self.prefix), on_change=self._changed, on_failed=self._failed)
 
@@ -147,7 +147,7 @@ class Cache(Openable):
         return len(self._items)
 
     def get(self, key: str) -> KeyValue | None:
-        """Return a key-value, None when there is no such key."""
+        """Return a key-value, or None if the key does not exist."""
         return self._items.get(key)
 
     def keys(self) -> list[str]:
@@ -155,25 +155,25 @@ class Cache(Openable):
         return list(self)
 
     def values(self) -> list[KeyValue]:
-        """Return all key-values in the order of their keys."""
+        """Return all key-values, sorted by key."""
         return [self._items[key] for key in self]
 
     def items(self) -> list[tuple[str, KeyValue]]:
-        """Return all keys, each with its key-value, in order."""
+        """Return all ``(key, key-value)`` pairs, sorted by key."""
         return [(key, self._items[key]) for key in self]
 
     @property
     def revision(self) -> int:
-        """The revision of the last change that the cache has seen, or of its listing."""
+        """The revision of the last change that the cache has seen, or of its initial listing."""
         return self._mirror.revision
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the cache has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the cache lost contact with the cluster, or 0 while it is connected."""
         return self._mirror.stale_seconds
 
     def changes(self) -> Changes:
-        """Return an async iterator of what changes from now on; each reader takes its own, and may just drop it."""
+        """Return an async iterator of future changes. Each reader needs its own; closing it is optional."""
         reader = Changes(self)
         if self._condition.error is not None:
             reader._condition.end(self._condition.error)
@@ -181,17 +181,17 @@ class Cache(Openable):
         return reader
 
     async def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | timedelta | None = None) -> Cache:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition holds, re-evaluating it after each change.
 
-        To read one's own write: ``await cache.wait_for(lambda cache: cache.revision >= result.revision)``.
+        To read your own write: ``await cache.wait_for(lambda cache: cache.revision >= result.revision)``.
 
         Args:
-            condition: What to wait for.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate that receives the cache.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
+            TimeoutError: the condition was not met within the timeout.
+            ClientError: the server rejected the watch.
         """
         self._mirror.wake()
         await self._condition.wait_for(
@@ -199,7 +199,7 @@ class Cache(Openable):
         )
         return self
 
-    # following
+    # watching
 
     def _changed(self, changes: list[Change]) -> None:
         for change in changes:
@@ -215,11 +215,11 @@ class Cache(Openable):
             else:
                 continue
             for reader in self._present_readers():
-                reader._tell(CacheChange(kind, item, previous, change.revision))
+                reader._notify(CacheChange(kind, item, previous, change.revision))
         self._condition.notify_all()
 
     def _present_readers(self) -> Iterator[Changes]:
-        for reference in tuple(self._readers):  # other threads may drop theirs meanwhile
+        for reference in tuple(self._readers):  # other threads may drop readers concurrently
             reader = reference()
             if reader is not None:
                 yield reader
@@ -229,19 +229,19 @@ class Cache(Openable):
             reader._condition.end(error)
         self._condition.end(error)
 
-    # life
+    # lifecycle
 
     async def open(self) -> Self:
-        """List the keys and begin to follow.
+        """Load the keys and start watching.
 
         Raises:
-            ClientError: the servers could not be asked.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
         await self._mirror.start()
         return self
 
     async def close(self) -> None:
-        """Stop following; what is there stays readable, and readers of changes see their end."""
+        """Stop watching and end all change iterators. The cached keys stay readable."""
         for reader in self._present_readers():
             reader.close()
         await self._mirror.close()
@@ -251,11 +251,11 @@ class Cache(Openable):
 
 
 class CacheView(Openable):
-    """What a cache holds, seen as something else than keys. Usable while the servers are away.
+    """Base class for typed views of a cache. A view stays readable while the cluster is unreachable.
 
     Args:
-        name: What it is a view of.
-        cache: The keys.
+        name: The name of the viewed resource.
+        cache: The underlying cache.
     """
 
     def __init__(self, name: str, cache: Cache) -> None:
@@ -264,34 +264,34 @@ class CacheView(Openable):
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the view lost contact with the cluster, or 0 while it is connected."""
         return self._cache.stale_seconds
 
     async def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | timedelta | None = None) -> Self:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition holds, re-evaluating it after each change.
 
         Args:
-            condition: Given the view, returns whether it is as wanted.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate that receives the view.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
+            TimeoutError: the condition was not met within the timeout.
+            ClientError: the server rejected the watch.
         """
         await self._cache.wait_for(lambda _: ask(condition, self), timeout=timeout)
         return self
 
     async def open(self) -> Self:
-        """List what is there and begin to follow.
+        """Load the current state and start watching.
 
         Raises:
-            ClientError: the servers could not be asked.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
         await self._cache.open()
         return self
 
     async def close(self) -> None:
-        """Stop following; what is there stays readable."""
+        """Stop watching. The view stays readable."""
         await self._cache.close()
 
     def __repr__(self) -> str:

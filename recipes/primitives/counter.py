@@ -1,12 +1,12 @@
-"""A counter that counts every addition once, also when answers are lost.
+"""A distributed counter that applies each update exactly once, even if responses are lost.
 
-Keys: ``<name>`` holds the number as text, ``<name>/operation`` the id of the operation that wrote it last. Both change
-in one txn on the number's mod revision. When the answer to such a txn is lost, the first change after what it was based
-on says whether it was this one: so a repeated attempt never adds twice.
+Keys: ``<name>`` holds the value as text, and ``<name>/operation`` the id of the last operation. One txn updates both,
+conditional on the value's mod revision. If its response is lost, the first change after the base revision shows whether
+it succeeded, so a retry never adds twice.
 
-The tasks of one client take turns, and hand on the number that they wrote; only clients race with each other.
-The winner of a race knows the new number first, and would win for as long as it goes on. So a client that keeps losing
-empties ``<name>/operation`` as it reads the number: that spoils what all others know, and gives it the head start.
+Tasks of one client are serialized and pass on the value they wrote, so only clients race. The winner of a race learns
+the new value first and could keep winning. To avoid starvation, a client that keeps losing clears ``<name>/operation``
+as it reads the value, which invalidates the other clients' cached values and gives it a head start.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownErr
 OPERATION_BYTES = 8
 """Random bytes in the id of an operation."""
 
-PATIENCE = 0.1
-"""After this share of its time a client that keeps losing takes the head start."""
+STARVATION_FRACTION = 0.1
+"""The fraction of its timeout after which a starving client takes the head start."""
 
-RACES = 2
-"""After so many lost races for the number in a row a client pauses."""
+CONFLICTS_PER_BACKOFF = 2
+"""Consecutive conflicts after which a client backs off."""
 
 CONFLICT_SECONDS = 0.016
-"""The longest first pause; it grows fourfold with each, up to 64 times as long and a quarter of the time left."""
+"""The maximum first backoff. It quadruples each time, capped at 64 times this and a quarter of the remaining time."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """The number as of a revision of the store."""
+    """The counter's value at a store revision."""
 
     number: int | None
     mod_revision: int
@@ -53,21 +53,21 @@ class _Seen:
 
 @dataclass(frozen=True, slots=True)
 class _Lost:
-    """An attempt that may have succeeded: what it was based on, and what it wanted to write.
+    """An attempt with an unknown outcome: the state it was based on and the value it tried to write.
 
     Attributes:
-        refusal: What the servers said, if they did: also a write that fills the store is carried out.
+        rejection: The server's error, if any. A write that fills the store is applied despite its error.
     """
 
     seen: _Seen
     number: int
     error: OutcomeUnknownError
-    refusal: ClientError | None = None
+    rejection: ClientError | None = None
 
 
 @dataclass
 class _Turns:
-    """What the changes of one counter that are under way in a client share."""
+    """State shared by one client's concurrent updates of a counter."""
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     seen: _Seen | None = None
@@ -78,11 +78,11 @@ after_fork_in_child(_turns.clear)
 
 
 class Counter:
-    """A whole number that many change at the same time. A missing one counts as 0.
+    """An integer that many processes can update atomically. A missing counter reads as 0.
 
     Args:
         client: The client.
-        name: The counter's key, below the client's namespace.
+        name: The counter's key, under the client's namespace.
 
     ::
 
@@ -101,28 +101,28 @@ class Counter:
         self._seen: _Seen | None = None
 
     async def get(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return the number."""
+        """Return the current value."""
         return self._take(await self._client.range(self._key, timeout=timeout)).number or 0
 
     async def add(self, delta: int = 1, *, timeout: float | timedelta | None = None) -> int:
-        """Add to the number; return the sum.
+        """Add to the counter and return the new value.
 
         Args:
-            delta: What to add; may be negative.
-            timeout: Deadline in seconds; the client's default when None.
+            delta: The amount to add. May be negative.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: it may or may not have been added, and the deadline passed before that was known.
-            ClientError: the servers refused; nothing was added.
+            OutcomeUnknownError: the deadline passed; the update may or may not have been applied.
+            ClientError: the server rejected the update; nothing was added.
         """
         whole_number("delta", delta, least=-(1 << 63), most=(1 << 63) - 1)
         return await self.change(lambda number: (number or 0) + delta, timeout=timeout)
 
     async def set(self, value: int, *, timeout: float | timedelta | None = None) -> None:
-        """Set the number, whatever it was.
+        """Set the value unconditionally.
 
         Raises:
-            OutcomeUnknownError: as for :meth:`add`.
+            OutcomeUnknownError: see :meth:`add`.
         """
         whole_number("value", value, least=-(1 << 63), most=(1 << 63) - 1)
         await self.change(lambda _: value, timeout=timeout)
@@ -134,15 +134,15 @@ class Counter:
         along: Callable[[int], Sequence[Operation]] = lambda _: (),
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Replace the number by what ``compute`` makes of it, once.
+        """Atomically replace the value with ``compute(value)``, exactly once.
 
         Args:
-            compute: Gets the present number, None when there is none; may be called several times.
-            along: Returns, for the new number, what else is to be written with it.
-            timeout: Deadline in seconds; the client's default when None.
+            compute: Maps the current value (None if missing) to the new one. May be called several times.
+            along: Maps the new value to other operations for the same txn.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Returns:
-            The new number.
+            The new value.
         """
         timeout = check_timeout(timeout)
         deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
@@ -154,7 +154,7 @@ class Counter:
                 await turns.lock.acquire()
         except TimeoutError:
             raise DeadlineExceededError(
-                f"counter {self.name!r}: earlier changes of this client took all of the time"
+                f"counter {self.name!r}: timed out waiting for this client's earlier changes"
             ) from None
         try:
             self._seen, turns.seen = turns.seen or self._seen, None
@@ -171,17 +171,17 @@ class Counter:
         lost: _Lost | None = None
         conflicts = 0
         insists = False
-        insists_from = now() + (deadline - now()) * PATIENCE
+        insists_from = now() + (deadline - now()) * STARVATION_FRACTION
         while True:
             try:
                 seen = self._seen or await self._look(deadline)
                 if lost is not None and seen.mod_revision != lost.seen.mod_revision:
-                    # The attempt whose answer was lost can succeed no more; it has, if it made the first change since.
+                    # The lost attempt can no longer succeed. It did succeed if it made the first change since.
                     if await self._made_next_change(operation, lost.seen, deadline):
                         return lost.number
                     lost = None
-                elif lost is not None and lost.refusal is not None:
-                    raise lost.refusal
+                elif lost is not None and lost.rejection is not None:
+                    raise lost.rejection
                 number = ask(compute, seen.number)
                 result = await self._client.txn(
                     when=[
@@ -200,7 +200,7 @@ class Counter:
                     raise
                 continue
             except (ClientError, TimeoutError) as error:
-                if lost is not None and error is not lost.refusal:
+                if lost is not None and error is not lost.rejection:
                     raise lost.error from error
                 if lost is not None or not (isinstance(error, ClientError) and may_have_written(error)):
                     raise
@@ -213,8 +213,10 @@ class Counter:
             self._take(result.range(0))
             conflicts += 1
             insists = False
-            if conflicts % RACES == 0:
-                longest = min(CONFLICT_SECONDS * 4 ** min(conflicts // RACES - 1, 3), (deadline - now()) / 4)
+            if conflicts % CONFLICTS_PER_BACKOFF == 0:
+                longest = min(
+                    CONFLICT_SECONDS * 4 ** min(conflicts // CONFLICTS_PER_BACKOFF - 1, 3), (deadline - now()) / 4
+                )
                 await asyncio.sleep(random.random() * longest)
                 insists = now() >= insists_from
 
@@ -229,12 +231,12 @@ class Counter:
         try:
             number = int(item.value)
         except ValueError:
-            raise ValueError(f"{item.key!r} holds {item.value[:50]!r}, which is no whole number") from None
+            raise ValueError(f"{item.key!r} holds {item.value[:50]!r}, which is not an integer") from None
         self._seen = _Seen(number, item.mod_revision, found.revision)
         return self._seen
 
     async def _made_next_change(self, operation: str, seen: _Seen, deadline: float) -> bool:
-        """Return whether an operation made the first change after ``seen``; there was one."""
+        """Return whether an operation made the first change after ``seen``. Such a change must exist."""
         async with self._client.watch(self._key, start_revision=seen.revision + 1) as events:
             change = await events.next(_until(deadline))
         item = await self._client.get(self._operation_key, revision=change.revision, timeout=_until(deadline))

@@ -1,11 +1,11 @@
-"""A double barrier: a group begins together and ends together.
+"""A double barrier: a group of processes enters together and leaves together.
 
-Keys: ``<name>/members/<lease hex>-<unique id>`` for everybody who has come; ``<name>/size``, the number on which all
-have to agree; and ``<name>/groups/<revision>`` for each admitted group, written by whoever makes it complete: it says
-between which create revisions its members' keys are. So groups follow each other without mixing, a member that dies is
-not waited for, and each waits for one key, that of the first group that includes its own.
+Keys: ``<name>/members/<lease hex>-<unique id>`` for each arrived member; ``<name>/size``, the agreed group size; and
+``<name>/groups/<revision>`` for each admitted group, written by the member that completes it, with the range of its
+members' create revisions. So successive groups never mix, dead members are not waited for, and each member watches a
+single key: that of the first group that includes it.
 
-At the end the oldest member waits for the others, one by one, and the others for the oldest.
+On leaving, the oldest member waits for each of the others in turn, and the others wait for the oldest.
 """
 
 from __future__ import annotations
@@ -33,33 +33,33 @@ from recipes.locks.lock_loss import Body, OnLost
 from recipes.locks.wait_rules import Admission, group_key
 
 MEMBERS_MAX = 10_000
-"""The most members of a group: whoever makes it complete reads the keys of those who wait."""
+"""The maximum group size. The member that completes a group reads the keys of all waiters."""
 
 
 class Participation(Held):
-    """A place in a group that has begun; made by :class:`DoubleBarrier`."""
+    """A member's place in an admitted group. Created by :class:`DoubleBarrier`."""
 
 
 class DoubleBarrier:
-    """A double barrier on a name.
+    """A named barrier that a fixed number of members enter together and leave together.
 
-    One object stands for one member. After :meth:`leave` it may enter again, with the next group.
+    Each object represents one member. After :meth:`leave` it can enter again, with the next group.
 
     Args:
         client: The client.
-        name: The barrier's name, below the client's namespace.
-        members: How many begin together; the same for all, who are refused otherwise.
-        ttl: Seconds after which a member that died is not waited for; for a session of its own.
-        session: A session to take part with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``async with``: ``"cancel"`` cancels it and raises
+        name: The barrier's name, under the client's namespace.
+        members: The group size. A member that passes a different size is rejected.
+        ttl: Seconds until a dead member is no longer waited for. Ignored if ``session`` is given.
+        session: An existing session to use instead of creating one.
+        on_lost: How a lost session affects the body of ``async with``: ``"cancel"`` cancels it and raises
             :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``lost``.
-        owner: Text stored in the key for people who look; host and process id by default.
-        timeout: Seconds that ``async with`` waits for the group to be complete; for ever when None.
+        owner: An informational name stored in the key. Defaults to the host name and process id.
+        timeout: Seconds that ``async with`` waits for the group to be complete. Defaults to no limit.
 
     ::
 
         async with DoubleBarrier(kv, "benchmark/run-7", 5):
-            await measure()             # all five begin at the same time
+            await measure()             # all five start at the same time
         print("all five are done")
     """
 
@@ -89,28 +89,28 @@ class DoubleBarrier:
         """Wait until the group is complete.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: the time passed. Nothing is left behind; the others wait for somebody else.
-            SessionLostError: the session ended while waiting.
-            SizeConflictError: others use the barrier with another number of members.
-            ClientError: the servers refused.
+            AcquireTimeoutError: the timeout expired. This member is withdrawn, and the others keep waiting.
+            SessionLostError: the session was lost while waiting.
+            SizeConflictError: other members use a different group size.
+            ClientError: the server rejected a request.
         """
         return await self._place.acquire(timeout=timeout)
 
     async def leave(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Wait until everybody of the group has left, or died. However the call ends, this member's place is given up.
+        """Wait until all members of the group have left or died. This member's place is released in any case.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Returns:
-            Whether this member's place was held until the end; False when the place had been lost.
+            True if this member held its place until the end, False if the place was lost.
 
         Raises:
-            TimeoutError: others were still inside.
-            NotHeldError: it has not entered.
+            TimeoutError: other members did not leave within the timeout.
+            NotHeldError: this object has not entered the barrier.
         """
         if self._place.held is None:
             if self._place.is_inherited:
@@ -132,7 +132,7 @@ class DoubleBarrier:
                     limit=2,
                 )
                 inside = list(found)
-                if not all(item.lease_id for item in inside):  # data is stored among the members
+                if not all(item.lease_id for item in inside):  # application data is stored under the members' prefix
                     members = await leased_keys(self._client, self._place.members_prefix)
                     inside = [item for item in members if after < item.create_revision <= last]
                 others = [item.raw_key for item in inside if item.raw_key != own]
@@ -169,7 +169,7 @@ class DoubleBarrier:
             if kind is None and self._place.held is not None:
                 await self.leave()
         finally:
-            if self._place.held is not None:  # it failed: the others are not to wait for it
+            if self._place.held is not None:  # on failure, the others must not wait for this member
                 await self._place.release()
 
     def __repr__(self) -> str:
@@ -177,11 +177,11 @@ class DoubleBarrier:
 
 
 class _Entrance(Acquirable[Participation]):
-    """A place at the barrier: acquired when its group begins."""
+    """A place at the barrier, acquired when its group is admitted."""
 
-    _WAITED_FOR = "not all members have come"
-    _SHAREABLE = False  # it remembers the group that it is in
-    _TAKES_SPARE_LEASES = False  # who began anew might be admitted twice
+    _WAITED_FOR = "not all members have arrived"
+    _SHAREABLE = False  # it remembers its group
+    _TAKES_SPARE_LEASES = False  # a member that started over might be admitted twice
 
     def __init__(self, client: Client, name: str | bytes, members: int, **options: Unpack[HoldOptions]) -> None:
         self.what = f"double barrier {to_text(to_bytes(name))!r}"
@@ -195,7 +195,7 @@ class _Entrance(Acquirable[Participation]):
 
     @property
     def is_inherited(self) -> bool:
-        """Whether it was the place of the process from which this one was forked."""
+        """Whether the place belongs to the parent of this forked process."""
         return self._inherited
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
@@ -206,7 +206,7 @@ class _Entrance(Acquirable[Participation]):
 
 
 class _Member(Contender):
-    """A contender that admits a group when its coming makes one complete."""
+    """A contender that admits a group if its arrival completes one."""
 
     def __init__(
         self,
@@ -229,10 +229,10 @@ class _Member(Contender):
         return False
 
     async def _admit(self) -> None:
-        """Admit as many groups as are complete.
+        """Admit all complete groups.
 
-        Whoever comes last sees everybody, so nobody else has to look. If it dies before it has written, its group is
-        not complete any more.
+        The last member to arrive sees all others, so no other member has to check. If it dies before writing, its group
+        is no longer complete.
         """
         attempts = Attempts(self._session, self.key, on=is_outage)
         while True:
@@ -252,10 +252,10 @@ class _Member(Contender):
                 if len(waiting) < self._size:
                     return
                 await self._client.txn(
-                    when=[CreateRevision(self._groups, prefix=True) < groups.revision + 1],  # nobody else admitted one
+                    when=[CreateRevision(self._groups, prefix=True) < groups.revision + 1],  # no concurrent admission
                     then=[
                         Put(group_key(self._groups, waiting[self._size - 1]), str(admitted)),
-                        # Groups whose last member was created before the oldest that is left: all have gone.
+                        # A group whose last member is older than the oldest remaining member is empty.
                         Delete(self._groups, range_end=group_key(self._groups, members[0])),
                     ],
                     timeout=attempts.timeout,

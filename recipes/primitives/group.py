@@ -1,8 +1,8 @@
-"""Groups of processes: who the members are, what they say about themselves, and who joins and leaves.
+"""Group membership: the live members of a group, their data, and join and leave events.
 
-Keys: ``groups/<group>/<member>``, leased, the value being the member's data. A member stays for as long as its process
-lives: after a lost session it joins again, and if somebody deletes or overwrites its key it puts it back, as an
-instance of a service does (:mod:`recipes.discovery.registration`).
+Keys: ``groups/<group>/<member>``, leased, with the member's data as the value. A member stays for as long as its
+process lives. Like a service instance (:mod:`recipes.discovery.registration`), it rejoins after a lost session and
+restores its key if another client deletes or overwrites it.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ class Member:
     """A member of a group.
 
     Attributes:
-        id: Its name, unique in the group.
-        data: What it says about itself.
-        joined_at: The revision at which it joined: who has the smallest has been there the longest.
+        id: The member's name, unique in the group.
+        data: The member's application data.
+        joined_at: The revision at which the member joined. The oldest member has the lowest.
     """
 
     id: str
@@ -42,12 +42,12 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberChange:
-    """Something that happened in a group.
+    """A membership change.
 
     Attributes:
-        kind: What happened; ``changed`` when a member has new data or joined again after losing its session.
-        member: The member as it is now, or was last.
-        revision: The revision at which it was seen.
+        kind: ``joined``, ``left``, or ``changed`` if the member updated its data or rejoined after a lost session.
+        member: The member's current state, or its last state if it left.
+        revision: The revision at which the change was seen.
     """
 
     kind: Literal["joined", "changed", "left"]
@@ -56,10 +56,10 @@ class MemberChange:
 
 
 class Group:
-    """A group of processes that know of each other.
+    """A named group of processes with live membership.
 
     Args:
-        client: The client; groups are below its namespace.
+        client: The client. Groups are stored under its namespace.
         name: The group's name, without slashes.
 
     ::
@@ -76,18 +76,18 @@ class Group:
         self._client = client
 
     def join(self, member: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Membership:
-        """Return a membership: ``async with`` it, or ``await open()`` and ``close()`` it.
+        """Return a membership. Enter it with ``async with``, or call ``open()`` and ``close()``.
 
         Args:
-            member: This member's name; host, process id and something random by default.
-            data: What others are to know about it.
-            ttl: Seconds after which it is taken out when its process dies.
+            member: The member's name. Defaults to the host name, process id and a random suffix.
+            data: Application data that other processes can read.
+            ttl: Seconds until the member is removed if its process dies.
         """
         name = unique_owner() if member is None else plain_name("member", member)
         return Membership(self._client, self.name, name, data, ttl, MemberFormat(GROUPS))
 
     def view(self) -> GroupView:
-        """Return a view of the members, kept current in memory: ``async with`` it."""
+        """Return a live in-memory view of the members. Enter it with ``async with``."""
         return GroupView(self._client, self.name)
 
     def __repr__(self) -> str:
@@ -95,7 +95,7 @@ class Group:
 
 
 class Membership(Openable):
-    """One member, there until closed; made by ``Group.join``.
+    """Keeps one member in a group until closed. Created by ``Group.join``.
 
     Attributes:
         id: The member's name.
@@ -110,33 +110,33 @@ class Membership(Openable):
 
     @property
     def data(self) -> str:
-        """What others are to know about it."""
+        """The member's application data."""
         return self._registration.instance.metadata["data"]
 
     async def update(self, data: str, *, timeout: float | timedelta | None = None) -> None:
-        """Change the data, and wait until it is stored.
+        """Update the member's data and wait until it is stored.
 
         Args:
             data: The new data.
-            timeout: Seconds to wait; for ever when None. The change stays wished for when they pass.
+            timeout: Seconds to wait. Defaults to no limit. After a timeout the update is retried in the background.
 
         Raises:
-            TimeoutError: the servers could not be told in time.
+            TimeoutError: the update was not stored within the timeout.
         """
         await self._registration.update(metadata={"data": data}, timeout=timeout)
 
     async def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Join, and wait until others can see it.
+        """Join the group and wait until the member is visible to others.
 
         Raises:
-            TimeoutError: it was not in time; nothing is left behind.
-            ClientError: the servers refused.
+            TimeoutError: the timeout expired; the member is not registered.
+            ClientError: the server rejected a request.
         """
         await self._registration.open(timeout=timeout)
         return self
 
     async def close(self) -> None:
-        """Leave. Runs to its end despite cancellation."""
+        """Leave the group. Completes even if the caller is cancelled."""
         await self._registration.close()
 
     def __repr__(self) -> str:
@@ -144,7 +144,7 @@ class Membership(Openable):
 
 
 class GroupView(CacheView):
-    """The members of a group, in memory; made by ``Group.view``. Usable while the servers are away.
+    """An in-memory view of a group's members that stays readable during outages. Created by ``Group.view``.
 
     ::
 
@@ -156,32 +156,32 @@ class GroupView(CacheView):
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members, the one that joined first first."""
+        """The members, oldest first."""
         return tuple(sorted(map(_member, self._cache.values()), key=lambda member: (member.joined_at, member.id)))
 
     def changes(self) -> MemberChanges:
-        """Return an async iterator of who joins and leaves from now on.
+        """Return an async iterator of future membership changes.
 
-        A reader that lags is told differences: of a member that came and went unseen it hears nothing.
+        Changes are coalesced: a lagging reader does not see a member that joined and left in the meantime.
         """
         return MemberChanges(self._cache.changes())
 
 
 class MemberChanges(Reader):
-    """Who joins and leaves, one at a time: an async iterator made by :meth:`GroupView.changes`."""
+    """An async iterator of membership changes. Created by :meth:`GroupView.changes`."""
 
     def __init__(self, changes: Changes) -> None:
         self._changes = changes
 
     async def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
-        """Return the next change.
+        """Wait for the next change.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopAsyncIteration: it was closed, or the view was.
+            TimeoutError: nothing changed within the timeout.
+            StopAsyncIteration: the iterator or the view was closed.
         """
         change = await self._changes.next(timeout=timeout)
         return MemberChange(_EVENTS[change.kind], _member(change.item), change.revision)
@@ -190,16 +190,16 @@ class MemberChanges(Reader):
         return await self.next()
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator and end any pending iteration. Idempotent."""
         self._changes.close()
 
 
 class MemberFormat:
-    """How members are written: the :class:`~recipes.formats.Format` of a group.
+    """The :class:`~recipes.formats.Format` in which group members are stored.
 
     Args:
-        root: What stands before the group's name in a key.
-        after: What stands between the group's name and the member's.
+        root: The key prefix before the group's name.
+        after: The separator between the group's name and the member's.
     """
 
     def __init__(self, root: str, after: str = "/") -> None:
@@ -218,7 +218,7 @@ class MemberFormat:
 
 def _instance(group: str, member: str, data: str) -> Instance:
     if not isinstance(data, str):
-        raise TypeError(f"data={data!r}: give text, for example json.dumps(...)")
+        raise TypeError(f"data={data!r}: expected a string, for example from json.dumps(...)")
     return Instance(group, member, member, MappingProxyType({"data": data}))
 
 

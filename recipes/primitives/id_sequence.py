@@ -1,6 +1,6 @@
-"""Unique numbers that grow, handed out from blocks: most of them cost no request.
+"""Unique, increasing ids, reserved in blocks so that most need no request.
 
-Key: ``<name>``, the last number that was given to anybody, a :mod:`counter <recipes.primitives.counter>`.
+Key: ``<name>``, a :mod:`counter <recipes.primitives.counter>` with the last reserved id.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from recipes.client.forking import notice_fork, tell_after_fork
 from recipes.primitives.counter import Counter
 
 BLOCK_MAX = 1_000_000_000
-"""The most numbers of a block."""
+"""The maximum block size."""
 
 
 class IdSequence:
-    """Numbers from 1 on, none ever given twice, whoever asks.
+    """Generates integer ids, starting at 1, that are unique across all processes.
 
-    Numbers of one object grow; those of several are mixed block by block. What is left of a block when its process ends
-    is never used: there are gaps.
+    The ids of one object increase; those of different objects interleave by block. The unused part of a block is lost
+    when its process exits, so the sequence has gaps.
 
     Args:
         client: The client.
-        name: The sequence's key, below the client's namespace.
-        block: How many numbers to reserve at a time; with 1 all objects' numbers are in the order of their requests.
+        name: The sequence's key, under the client's namespace.
+        block: The number of ids to reserve at a time. With 1, ids increase in request order across all objects.
 
     ::
 
@@ -47,23 +47,23 @@ class IdSequence:
         self._reserving = asyncio.Lock()
 
     def after_fork(self) -> None:
-        """Reserve a block of its own in a forked child: the present one is the parent's."""
+        """Discard the current block in a forked child, because it belongs to the parent."""
         self._begin()
 
     async def next(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return a number that nobody else gets.
+        """Return the next unique id.
 
         Args:
-            timeout: Deadline in seconds, if a block must be reserved; the client's default when None.
+            timeout: Deadline in seconds for reserving a block. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; numbers may have been skipped, none is given twice.
-            ClientError: the servers refused.
+            OutcomeUnknownError: the response was lost. Ids may be skipped, but are never repeated.
+            ClientError: the server rejected the request.
         """
         notice_fork()
         if self._next > self._last:
             async with self._reserving:
-                if self._next > self._last:  # still, after waiting for another task's reservation
+                if self._next > self._last:  # another task may have reserved a block meanwhile
                     last = await self._counter.add(self._block, timeout=timeout)
                     self._next, self._last = last - self._block + 1, last
         number = self._next

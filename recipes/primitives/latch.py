@@ -1,7 +1,7 @@
-"""A latch that opens when enough has been counted down, for everybody who waits.
+"""A countdown latch: it releases all waiters when its count reaches zero.
 
-Keys: ``<name>/remaining``, a :mod:`counter <recipes.primitives.counter>`; ``<name>/size``, the count on which all users
-have to agree; and ``<name>/open``, written in the same txn as the last count, the one key that waiters watch.
+Keys: ``<name>/remaining``, a :mod:`counter <recipes.primitives.counter>`; ``<name>/size``, the agreed initial count;
+and ``<name>/open``, written in the same txn as the last decrement and the only key that waiters watch.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from recipes.primitives.counter import Counter
 
 
 class CountDownLatch:
-    """A latch on a name.
+    """A named latch that opens after a fixed number of :meth:`count_down` calls.
 
     Args:
         client: The client.
-        name: The latch's name, below the client's namespace.
-        count: How many times it is counted down until it opens; the same for all users, who are refused otherwise.
+        name: The latch's name, under the client's namespace.
+        count: The initial count. A client that passes a different count is rejected.
 
     ::
 
         loaded = CountDownLatch(kv, "import/loaded", 3)
         await loaded.count_down()       # each of three loaders, when it is done
-        await loaded.wait()             # whoever needs all of it
+        await loaded.wait()             # any process that needs all the data
     """
 
     def __init__(self, client: Client, name: str | bytes, count: int) -> None:
@@ -42,14 +42,14 @@ class CountDownLatch:
         self.count = whole_number("count", count)
 
     async def count_down(self, *, timeout: float | timedelta | None = None) -> int:
-        """Count down by one, once, also when an answer is lost.
+        """Decrement the count exactly once, even if a response is lost.
 
         Returns:
-            How many are left; 0 when it is open.
+            The remaining count, or 0 if the latch is open.
 
         Raises:
-            SizeConflictError: others use the latch with another count.
-            OutcomeUnknownError: the deadline passed before it was known whether it counted.
+            SizeConflictError: other clients use a different count.
+            OutcomeUnknownError: the deadline passed; the count may or may not have been decremented.
         """
         await agree_on_size(
             self._client, self._base + SIZE.encode(), self.count, f"{self}", timeout=in_seconds(timeout)
@@ -61,18 +61,18 @@ class CountDownLatch:
         )
 
     async def remaining(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return how many are left; 0 when it is open."""
+        """Return the remaining count, or 0 if the latch is open."""
         item = await self._client.get(self._base + b"remaining", timeout=timeout)
         return self.count if item is None else int(item.text)
 
     async def wait(self, *, timeout: float | timedelta | None = None) -> None:
-        """Wait until it is open; return at once when it is.
+        """Wait until the latch opens. Return immediately if it is already open.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it was not.
+            TimeoutError: the latch did not open within the timeout.
         """
 
         async def look() -> tuple[bool | None, bytes, int]:
@@ -82,7 +82,7 @@ class CountDownLatch:
         await wait_until(self._client, look, puts=True, timeout=timeout, what=f"{self} is still closed")
 
     async def reset(self, *, timeout: float | timedelta | None = None) -> None:
-        """Close it, with the whole count before it again; also the way to a different count."""
+        """Close the latch and restore its full count. Afterwards it can also be used with a different count."""
         await self._client.delete(self._base, prefix=True, timeout=timeout)
 
     def __repr__(self) -> str:

@@ -1,16 +1,15 @@
-"""Software transactional memory: a function reads and writes keys as if it were alone, and runs again if it was not.
+"""Software transactional memory: a function reads and writes keys optimistically, and is retried on conflict.
 
-Reads are remembered with their revisions, writes are kept back; at the end one txn writes everything if nothing that
-matters was changed meanwhile. The isolation level says what matters; the levels are those of etcd's Go package:
+Reads are recorded with their revisions, and writes are buffered. One txn commits the writes if there is no conflict.
+The isolation levels, those of etcd's Go package, define a conflict:
 
-- ``"serializable-snapshot"``: all reads are of one revision; fails when a key changed since that was read *or* is
-  written;
-- ``"serializable"``: all reads are of one revision; fails when a key changed that was read;
-- ``"repeatable-reads"``: reads are of the present, a key read twice gives the same; fails when a key changed that was
-  read;
-- ``"read-committed"``: likewise, but never fails: the last writer wins.
+- ``"serializable-snapshot"``: all reads use one revision; conflicts if a key that was read *or* written has changed;
+- ``"serializable"``: all reads use one revision; conflicts if a key that was read has changed;
+- ``"repeatable-reads"``: the first read of each key is current, and later reads repeat it; conflicts if a key that was
+  read has changed;
+- ``"read-committed"``: the same reads, but never conflicts: the last writer wins.
 
-Servers allow 128 operations in a txn, unless told otherwise: so many keys may be read, and so many written.
+By default servers allow 128 operations per txn, which limits both the keys read and the keys written.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from recipes.client.types import KeyValue, LeaseLike
 from recipes.errors import ClientError, CompactedError, WaitTimeoutError
 
 Isolation: TypeAlias = Literal["serializable-snapshot", "serializable", "repeatable-reads", "read-committed"]
-"""What a transaction is protected from."""
+"""The isolation level of a transaction."""
 
 BACKOFF_SECONDS_MIN = 0.001
 BACKOFF_SECONDS_MAX = 0.25
-"""After a lost race the next attempt begins after a pause drawn from 0 to these; the bound doubles with each."""
+"""Bounds of the exponential backoff with full jitter after a conflict."""
 
 T = TypeVar("T")
 
 
 class Transaction:
-    """What the function of :meth:`STM.run` reads and writes with.
+    """The handle through which the function passed to :meth:`STM.run` reads and writes.
 
     Attributes:
-        revision: The revision of the first read, 0 before it.
+        revision: The revision of the first read, or 0 before any read.
     """
 
     def __init__(self, client: Client, isolation: Isolation) -> None:
@@ -58,7 +57,7 @@ class Transaction:
         self.revision = 0
 
     async def get(self, key: str | bytes) -> bytes | None:
-        """Return a key's value, None when there is no such key. Own writes are seen."""
+        """Return a key's value, or None if it does not exist. The transaction's own writes are visible."""
         raw = to_bytes(key)
         write = self._writes.get(raw)
         if write is not None:
@@ -78,11 +77,11 @@ class Transaction:
         return found.first
 
     def put(self, key: str | bytes, value: Storable, *, lease: LeaseLike | None = None) -> None:
-        """Write a key at the end, if the transaction succeeds."""
+        """Write a key when the transaction commits."""
         self._writes[to_bytes(key)] = Put(key, to_value(value), lease)
 
     def delete(self, key: str | bytes) -> None:
-        """Delete a key at the end, if the transaction succeeds."""
+        """Delete a key when the transaction commits."""
         self._writes[to_bytes(key)] = Delete(key)
 
     @property
@@ -100,9 +99,9 @@ class Transaction:
         return conditions
 
     async def _commit(self, timeout: float | timedelta | None) -> Transaction | None:
-        """Write, if nothing that matters was changed; otherwise return the next attempt, which knows what was read."""
+        """Commit and return None. On conflict, return the next attempt with its reads prefetched."""
         if not self._writes and (self._one_revision or len(self._reads) < 2):
-            return None  # what was read was true at one moment
+            return None  # the reads form a consistent snapshot
         result = await self._client.txn(
             when=self._conditions(),
             then=list(self._writes.values()),
@@ -118,11 +117,11 @@ class Transaction:
 
 
 class STM:
-    """Runs transactions.
+    """Software transactional memory: runs functions as optimistic transactions.
 
     Args:
         client: The client.
-        isolation: What they are protected from; see :mod:`recipes.primitives.stm`.
+        isolation: The isolation level; see :mod:`recipes.primitives.stm`.
 
     ::
 
@@ -138,26 +137,26 @@ class STM:
     def __init__(self, client: Client, *, isolation: Isolation = "serializable-snapshot") -> None:
         self._client = check_client(client)
         if isolation not in get_args(Isolation):
-            raise ValueError(f"isolation={isolation!r}: give one of {', '.join(get_args(Isolation))}")
+            raise ValueError(f"isolation={isolation!r}: expected one of {', '.join(get_args(Isolation))}")
         self._isolation: Isolation = isolation
 
     async def run(
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | timedelta | None = None
     ) -> T:
-        """Run a function until it has run undisturbed.
+        """Run a function as a transaction, retrying until it commits without a conflict.
 
         Args:
-            function: Reads and writes through its argument alone, since it may run several times.
-            timeout: Seconds to try; for ever when None.
+            function: Must read and write only through its argument, because it may run several times.
+            timeout: Deadline in seconds. Defaults to no limit.
 
         Returns:
-            What the function returned in the run that counts.
+            The function's result from the attempt that committed.
 
         Raises:
-            TimeoutError: others were always faster; nothing was written.
-            OutcomeUnknownError: the answer to the final write was lost. Have the function write a key that tells, and
-                read it first, if it must not happen twice.
-            ClientError: the servers refused.
+            TimeoutError: no attempt committed within the timeout; nothing was written.
+            OutcomeUnknownError: the response to the commit was lost. If the transaction must not be applied twice, have
+                the function check and write a marker key.
+            ClientError: the server rejected a request.
         """
         check_function("function", function)
         timeout = check_timeout(timeout)
@@ -177,13 +176,15 @@ class STM:
             except TimeoutError as error:
                 if deadline is None or now() < deadline or isinstance(error, ClientError):
                     raise
-                raise WaitTimeoutError(f"the transaction did not end in {timeout:g} s, {attempts} attempts") from None
+                raise WaitTimeoutError(
+                    f"the transaction did not finish in {timeout:g} s, after {attempts} attempts"
+                ) from None
             if following is None:
                 return result
             transaction = following
             pause = random.random() * min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2 ** min(attempts, 16))
             if deadline is not None and now() + pause >= deadline:
-                raise WaitTimeoutError(f"the transaction lost {attempts} races against others in {timeout:g} s")
+                raise WaitTimeoutError(f"the transaction had {attempts} conflicts in {timeout:g} s")
             await asyncio.sleep(pause)
 
     def __repr__(self) -> str:

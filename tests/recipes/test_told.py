@@ -60,9 +60,9 @@ async def test_waiting_in_vain_ends_with_a_sentence(node: EmbeddedNode) -> None:
         cache_changes, group_changes = cache.changes(), group.changes()
         for waiting, text in (
             (cache.wait_for(lambda cache: False, timeout=SOON), "Cache('app/', 0 keys"),
-            (cache_changes.next(timeout=SOON), "nothing changed below 'app/' in 0.05 s"),
+            (cache_changes.next(timeout=SOON), "nothing changed under 'app/' in 0.05 s"),
             (group.wait_for(lambda view: False, timeout=SOON), "the condition did not come true in 0.05 s"),
-            (group_changes.next(timeout=SOON), "nothing changed below 'groups/workers/' in 0.05 s"),
+            (group_changes.next(timeout=SOON), "nothing changed under 'groups/workers/' in 0.05 s"),
             (payments.wait_for(timeout=SOON), "Discovery('payments'"),
             (config.wait_for(lambda settings: False, timeout=SOON), "configuration config"),
             (deliveries.next(timeout=SOON), "no message for group 'billing' in 0.05 s"),

@@ -1,15 +1,14 @@
-"""Which member of a group is to have which partition: the member that leads decides, and writes it down.
+"""Assigns partitions to the members of a group. The leader computes and stores the assignment.
 
-Every member stands for leader. The leader sees who is there, and deals anew when somebody comes or goes. What it writes
-is an :class:`Assignment`, JSON that people can read: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. It writes
-under the leadership's guard, so a leader that was paused and replaced cannot undo what its successor wrote.
+Every member campaigns for leadership. The leader watches the membership and rebalances when a member joins or leaves.
+It stores an :class:`Assignment` as JSON: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. The write is guarded
+by the leadership, so a leader that was paused and replaced cannot overwrite its successor's assignment.
 
-A leader whose loop is blocked keeps its lease, and a dead one keeps it for a while. So the other members check the
-assignment a little later, and correct it themselves if necessary. They write only if no member has joined since they
-read the list; one that left meanwhile causes another check.
+A leader with a blocked event loop keeps its lease, and a dead leader keeps it until the TTL. So the other members check
+the assignment after a delay, and correct it if necessary. They write only if no member has joined since they read the
+list; a member that left meanwhile triggers another check.
 
-What must not live here: how members join, leave and hand over (:mod:`recipes.primitives.partitioner.partitioner`, which
-also lists the keys).
+Joining, leaving and handover belong in :mod:`recipes.primitives.partitioner.partitioner`.
 """
 
 from __future__ import annotations
@@ -34,17 +33,17 @@ from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
 
 logger = logging.getLogger("recipes.partitioner.dealer")
 
-STAND_IN_SECONDS = 2.0
-"""How long the other members leave a change of membership to the leader."""
+FALLBACK_SECONDS = 2.0
+"""How long other members wait for the leader to rebalance before they do so themselves."""
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """Which member is to have which partitions.
+    """The partitions assigned to each member.
 
     Attributes:
-        generation: Grows with each assignment.
-        members: The partitions of each member, in order; also members that got none.
+        generation: Increases with each rebalance.
+        members: The sorted partitions of each member, including members that have none.
     """
 
     generation: int = 0
@@ -55,43 +54,43 @@ class Assignment:
         return frozenset(self.members.get(member, ()))
 
     def encode(self) -> bytes:
-        """Return the record."""
+        """Return the assignment as JSON."""
         members = {member: list(numbers) for member, numbers in self.members.items()}
         return json.dumps({"generation": self.generation, "members": members}, sort_keys=True).encode()
 
     @classmethod
     def decode(cls, record: bytes) -> Assignment:
-        """Read a record.
+        """Parse a stored assignment.
 
         Raises:
-            ValueError: the record is no assignment.
+            ValueError: the record is invalid.
         """
         parsed = json.loads(record)
         try:
             members = {str(member): tuple(map(int, numbers)) for member, numbers in parsed["members"].items()}
             return cls(int(parsed["generation"]), MappingProxyType(members))
         except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"no assignment of partitions: {record[:80]!r} ({error!r})") from error
+            raise ValueError(f"invalid partition assignment: {record[:80]!r} ({error!r})") from error
 
 
-def deal(before: Assignment, members: Iterable[str], partitions: int) -> Assignment:
-    """Deal partitions evenly, moving as few as possible.
+def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> Assignment:
+    """Assign partitions evenly, moving as few as possible (sticky assignment).
 
-    Nobody has more than one partition more than anybody else. Whoever has at most its share keeps all of it; who has
-    more keeps the first ones. Returns ``before`` itself when nothing is to change.
+    Partition counts differ by at most one. A member with at most its share keeps all its partitions; a member with more
+    keeps the lowest. Returns ``before`` itself if nothing changes.
 
     Args:
-        before: How they are dealt now.
-        members: Who is there.
-        partitions: How many partitions there are.
+        before: The current assignment.
+        members: The live members.
+        partitions: The number of partitions.
 
-    >>> two = deal(Assignment(), ["ada", "bob"], 5)
+    >>> two = rebalance(Assignment(), ["ada", "bob"], 5)
     >>> dict(two.members)
     {'ada': (0, 1, 2), 'bob': (3, 4)}
-    >>> dict(deal(two, ["ada", "bob", "cy"], 5).members)
+    >>> dict(rebalance(two, ["ada", "bob", "cy"], 5).members)
     {'ada': (0, 1), 'bob': (3, 4), 'cy': (2,)}
     """
-    # Those with the most come first, so that the shares that are larger by one go where they move nothing.
+    # Members with the most partitions come first, so that the larger shares cause no moves.
     names = sorted(set(members), key=lambda member: (-len(before.members.get(member, ())), member))
     if not names:
         return before
@@ -107,22 +106,22 @@ def deal(before: Assignment, members: Iterable[str], partitions: int) -> Assignm
     for place, member in enumerate(names):
         size = share + (place < larger)
         kept[member] += [next(free) for _ in range(size - len(kept[member]))]
-    dealt = {member: tuple(sorted(kept[member])) for member in sorted(kept)}
-    if dealt == dict(before.members):
+    assigned = {member: tuple(sorted(kept[member])) for member in sorted(kept)}
+    if assigned == dict(before.members):
         return before
-    return Assignment(before.generation + 1, MappingProxyType(dealt))
+    return Assignment(before.generation + 1, MappingProxyType(assigned))
 
 
-class Dealer:
-    """A member's part in dealing partitions: it stands for leader, and deals for as long as it leads.
+class Assignor:
+    """Campaigns for leadership on behalf of one member, and rebalances while it leads.
 
     Args:
         client: The client.
         name: The group's name.
-        base: What the group's keys begin with.
-        partitions: How many partitions there are.
-        settle: Seconds to wait for more members to come or go before dealing anew.
-        on_failed: Told when the servers refuse to tell who is there.
+        base: The group's key prefix.
+        partitions: The number of partitions.
+        settle: Seconds to wait for further membership changes before rebalancing.
+        on_failed: Called if the server rejects the membership watch.
     """
 
     def __init__(
@@ -147,31 +146,31 @@ class Dealer:
         while True:
             leadership = await election.campaign(member)
             try:
-                await self._on_changes(self._settle, partial(self._deal_as_leader, leadership))
-            except SessionLostError:  # only the leadership, if the session still lives: somebody deleted its key
+                await self._on_changes(self._settle, partial(self._rebalance_as_leader, leadership))
+            except SessionLostError:  # if the session is alive, only the leader key was deleted
                 session.check()
             finally:
                 await leadership.resign()
 
-    async def stand_in(self, member: str) -> None:
-        """Deal whenever the leader has not done so in time."""
-        await self._on_changes(self._settle + STAND_IN_SECONDS, partial(self._deal_as_stand_in, member))
+    async def run_fallback(self, member: str) -> None:
+        """Rebalance whenever the leader has not done so in time."""
+        await self._on_changes(self._settle + FALLBACK_SECONDS, partial(self._rebalance_as_fallback, member))
 
-    async def _deal_as_leader(self, leadership: Leadership, members: list[str]) -> None:
-        while not await self._deal(members, leadership.guard()):
+    async def _rebalance_as_leader(self, leadership: Leadership, members: list[str]) -> None:
+        while not await self._rebalance(members, leadership.guard()):
             leadership.check()
 
-    async def _deal_as_stand_in(self, member: str, _: list[str]) -> None:
+    async def _rebalance_as_fallback(self, member: str, _: list[str]) -> None:
         prefix = self._base + MEMBERS
         while True:
             found = await self._client.range(prefix, prefix=True, keys_only=True)
             members = [item.key.removeprefix(prefix) for item in found]
             none_joined = ModRevision(prefix, prefix=True) < found.revision + 1
-            if member not in members or await self._deal(members, none_joined):
+            if member not in members or await self._rebalance(members, none_joined):
                 return
 
     async def _on_changes(self, delay: float, act: Callable[[list[str]], Awaitable[None]]) -> None:
-        """Call ``act(members)`` some time after the beginning, and after a member comes or goes."""
+        """Call ``act(members)`` ``delay`` seconds after startup and after each membership change."""
         changed = asyncio.Event()
         prefix = to_bytes(self._base + MEMBERS)
         cut = len(self._client.namespace) + len(prefix)
@@ -195,8 +194,8 @@ class Dealer:
         finally:
             await members.close()
 
-    async def _deal(self, members: list[str], guard: Compare) -> bool:
-        """Write an assignment for the members, if another one is needed; return False if a condition failed."""
+    async def _rebalance(self, members: list[str], guard: Compare) -> bool:
+        """Store a new assignment if one is needed. Return False if a txn condition failed."""
         key = self._base + ASSIGNMENT
         item = await self._client.get(key)
         before = Assignment()
@@ -204,11 +203,11 @@ class Dealer:
             try:
                 before = Assignment.decode(item.value)
             except ValueError as error:
-                logger.error("group %r: %s; dealing from scratch", self._name, error)
-        after = deal(before, members, self._partitions)
+                logger.error("group %r: %s; rebalancing from scratch", self._name, error)
+        after = rebalance(before, members, self._partitions)
         if after is before:
             return True
-        # The condition on the revision keeps an attempt whose answer was lost from arriving after a newer one.
+        # The revision check keeps a delayed attempt from overwriting a newer assignment.
         seen = 0 if item is None else item.mod_revision
         result = await self._client.txn(when=[guard, ModRevision(key) == seen], then=[Put(key, after.encode())])
         if result:

@@ -1,23 +1,22 @@
-"""Dividing partitions (shards) among the members of a group, so that each has one owner and never two.
+"""Divides partitions (shards) among the members of a group, so that each has exactly one owner.
 
-Keys, below ``partitions/<name>/``:
+Keys, under ``partitions/<name>/``:
 
-- ``members/<member>``: who is there, leased;
-- ``leader/..``: the members' election (:mod:`recipes.locks.election`); the leader deals;
-- ``assignment``: who is to have what, with its generation (:mod:`recipes.primitives.partitioner.assignor`), written by
-  the leader, or by another member if the leader does not react;
-- ``claims/<number>/..``: who has it: the queue of a lock (:mod:`recipes.locks.contender`), leased;
-- ``count``: how many partitions there are; all members have to agree.
+- ``members/<member>``: a live member, leased;
+- ``leader/..``: the leader election (:mod:`recipes.locks.election`); the leader rebalances;
+- ``assignment``: the desired owners and the generation (:mod:`recipes.primitives.partitioner.assignor`), written by the
+  leader, or by another member if the leader is unresponsive;
+- ``claims/<number>/..``: the actual owner, as a lock queue (:mod:`recipes.locks.contender`), leased;
+- ``count``: the agreed number of partitions.
 
-The assignment is a wish, the claim is the truth. At a hand-over the new owner queues up behind the old one's claim and
-is woken by its deletion, so it begins after the old one has finished, whatever either of them has heard of the
-assignment. A claim's create revision is the fencing token for what is done with the partition. ::
+The assignment is the desired state; only the claim confers ownership. In a handover the new owner queues behind the old
+owner's claim and is woken by its deletion, so it starts after the old owner has finished, whichever assignment either
+has seen. A claim's create revision is the partition's fencing token. ::
 
-    dealt to us --(claim at the front)--> owned --(dealt to another)--> revoked --(release)--> gone
-                                            owned, revoked --(session lost)--> lost --(release)--> dealt anew
+    assigned --(claim acquired)--> owned --(reassigned)--> revoked --(release)--> gone
+                                   owned, revoked --(session lost)--> lost --(release)--> assigned again
 
-A member that lost its session makes a new one and goes on; its partitions are claimed again when those who worked on
-them have let go.
+A member that loses its session opens a new one. It reclaims its partitions once the application has released them.
 """
 
 from __future__ import annotations
@@ -52,44 +51,44 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import Body
 from recipes.locks.wait_rules import agree_on_size
 from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS, PARTITION_CLAIMS, partitioner_base
-from recipes.primitives.partitioner.assignor import Assignment, Dealer
+from recipes.primitives.partitioner.assignor import Assignment, Assignor
 from recipes.primitives.partitioner.tasks import work_on_all
 
 logger = logging.getLogger("recipes.partitioner")
 
 PARTITIONS_MAX = 4096
-"""Partitions of one group: each is a key and two watches of its owner."""
+"""Maximum partitions per group. Each costs its owner one key and two watches."""
 
 
 class Partition(Held):
-    """A partition that this member owns; made by :class:`Partitioner`.
+    """A partition owned by this member. Created by :class:`Partitioner`.
 
-    Whoever takes a partition owes its :meth:`release`. ``async with partition:`` releases it at the end, and cancels
-    the body when the partition is lost.
+    The caller must :meth:`release` it. ``async with partition:`` releases it on exit, and cancels the body if the
+    partition is lost.
 
     Attributes:
-        number: Which one, from 0.
-        revoked: Set when it is time to finish what is under way and to release the partition. Another member is to have
-            it, or it is lost, or ``Partitioner.run`` ends.
+        number: The partition number, starting at 0.
+        revoked: Set when the owner should finish its work and release the partition, because it was reassigned or lost,
+            or ``Partitioner.run`` is stopping.
     """
 
     def __init__(self, partitioner: Partitioner, number: int, contender: Contender, session: Session) -> None:
         super().__init__(contender, session, what=f"partition {number} of {partitioner.name!r}")
         self.number = number
         self.revoked = LostEvent(self._is_lost)
-        self.lost.add_callback(self.revoked.set)  # work on a thread cannot be cancelled: one event to look at
+        self.lost.add_callback(self.revoked.set)  # threads cannot be cancelled, so give them one event to check
         self._partitioner = partitioner
         self._claim = contender
         self._body: Body | None = None
 
     async def release(self) -> bool:
-        """Give the partition up, for its next owner. May be called again.
+        """Release the partition to its next owner. Idempotent.
 
-        While the servers are away this goes on in the background, after the client's timeout or soon after a
-        cancellation.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background.
 
         Returns:
-            Whether it was held until now; False when it had been lost.
+            True if the partition was still held, False if it had been lost.
         """
         if self._given_up:
             return False
@@ -120,15 +119,15 @@ class Partition(Held):
 
 
 class Partitioner(Openable):
-    """A member of a group that divides partitions among its members, each partition to one of them.
+    """A member of a group that divides partitions among its members, with one owner per partition.
 
     Args:
         client: The client.
         name: The group's name, without slashes.
-        partitions: How many partitions there are; the same number at every member.
-        ttl: Seconds after which the others take over when this process dies.
-        settle: Seconds the leader waits for more members to come or go before it deals anew.
-        owner: Text that begins this member's name; host and process id by default.
+        partitions: The number of partitions. Must be the same for all members.
+        ttl: Seconds until other members take over if this process dies.
+        settle: Seconds that the leader waits for further membership changes before rebalancing.
+        owner: The prefix of this member's name. Defaults to the host name and process id.
 
     Attributes:
         member: This member's name.
@@ -160,7 +159,7 @@ class Partitioner(Openable):
         self._base = partitioner_base(name)
         self._ttl = ttl
         settle = duration("settle", settle, zero=True)
-        self._dealer = Dealer(client, name, self._base, partitions, settle, self._fail)
+        self._assignor = Assignor(client, name, self._base, partitions, settle, self._fail)
         self._session = Session(client, ttl=ttl)
         self._mirror = Mirror(
             client,
@@ -182,14 +181,14 @@ class Partitioner(Openable):
         self._closing = False
         self._stopped = False
         self._has_run = False
-        """Whether a ``run`` has returned since the last ``stop``, which is then used up."""
+        """Whether a ``run`` has returned since the last ``stop``, and so consumed it."""
         self._origin: Origin | None = None
 
     # reading
 
     @property
     def owned(self) -> Mapping[int, Partition]:
-        """The partitions that this member owns at this moment, by number; revoked ones until they are released."""
+        """The partitions that this member owns, by number. Includes revoked partitions until they are released."""
         return MappingProxyType({number: self._owned[number] for number in sorted(self._owned) if self._holds(number)})
 
     def _holds(self, number: int) -> bool:
@@ -197,22 +196,24 @@ class Partitioner(Openable):
 
     @property
     def generation(self) -> int:
-        """The generation of the assignment that this member knows, 0 before there is one."""
+        """The generation of the latest assignment that this member has seen, or 0 if there is none."""
         return self._assignment.generation
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Partition:
-        """Return the next partition that fell to this member; the caller owes its release.
+        """Wait for the next partition that this member acquires. The caller must release it.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
+            TimeoutError: no partition was acquired within the timeout.
             StopAsyncIteration: the partitioner was closed or stopped.
-            ClientError: the servers refuse this member.
-            ForkedError: it was opened before the fork.
+            ClientError: the server rejected this member's requests.
+            ForkedError: the partitioner was opened in the parent process.
         """
-        async with TimeLimit(timeout, lambda time: f"no partition of {self.name!r} fell to this member in {time}"):
+        async with TimeLimit(
+            timeout, lambda time: f"no partition of {self.name!r} was assigned to this member in {time}"
+        ):
             return await self.__anext__()
 
     def __aiter__(self) -> Self:
@@ -235,38 +236,37 @@ class Partitioner(Openable):
         return bool(self._new)
 
     async def run(self, work: Callable[[Partition], Awaitable[None]], *, drain: float | timedelta = 30.0) -> None:
-        """Run ``work(partition)`` as a task for each partition of this member, until stopped, cancelled or closed.
+        """Run ``work(partition)`` in its own task for each owned partition, until stopped, cancelled or closed.
 
-        The task of a partition that is lost is cancelled. When ``work`` returns early, the member keeps the
-        partition, idle.
+        If a partition is lost, its task is cancelled. If ``work`` returns early, the member keeps the partition idle.
 
         Args:
-            work: Should return soon after ``partition.revoked`` is set, which also tells that this method ends.
-            drain: Seconds it is given for that before it is cancelled.
+            work: Should return soon after ``partition.revoked`` is set, which also happens on shutdown.
+            drain: Seconds to wait after revocation before cancelling ``work``.
 
         Raises:
-            Exception: what ``work`` raised; the other tasks are cancelled then.
-            RuntimeError: it is called again after the partitioner was closed.
+            Exception: any exception from ``work``; the other tasks are cancelled.
+            RuntimeError: the method was called again after the partitioner was closed.
         """
         drain = duration("drain", drain, zero=True)
         check_function("work", work)
         if self._has_run:
             if self._closing:
-                raise RuntimeError("a partitioner is opened once: make a new one")
+                raise RuntimeError("a partitioner can only be opened once: create a new one")
             self._has_run = self._stopped = False
             self._reconcile()
         await work_on_all(self, work, drain=drain)
         self._has_run = True
 
     def stop(self) -> None:
-        """End :meth:`run`: it has the work under way finish, as if all partitions were revoked, and returns.
+        """Stop :meth:`run` gracefully, as if all partitions were revoked. Safe to call from a signal handler.
 
-        May be called by a signal's handler. Close the partitioner then, so that others take over, or run it again.
+        Afterwards, close the partitioner so that other members take over, or run it again.
         """
         self._stopped, self._has_run = True, False
         self._condition.notify_all()
 
-    # what the assignment says
+    # reconciling with the assignment
 
     def _assigned(self, changes: list[Change]) -> None:
         for change in changes:
@@ -284,7 +284,7 @@ class Partitioner(Openable):
         self._reconcile()
 
     def _reconcile(self) -> None:
-        """Claim what is dealt to us, give up what is not."""
+        """Claim the partitions assigned to this member, and revoke the others."""
         if self._closing or self._stopped or self._joined_at == 0:
             return
         wanted = self._assignment.of(self.member)
@@ -301,7 +301,7 @@ class Partitioner(Openable):
 
     def _revoke(self, partition: Partition) -> None:
         partition.revoked.set()
-        if partition in self._new:  # nobody works on it
+        if partition in self._new:  # not yet delivered to the application
             self._new.remove(partition)
             self._drop(partition)
 
@@ -311,7 +311,7 @@ class Partitioner(Openable):
         task.add_done_callback(self._dropping.discard)
 
     async def _claim(self, number: int, session: Session) -> None:
-        """Wait in the queue of a partition until it is ours."""
+        """Wait in a partition's lock queue until this member owns it."""
         contender = Contender(self._client, f"{self._base}{PARTITION_CLAIMS}{number}", session, self.member)
         try:
             if not await contender.enter():
@@ -330,7 +330,7 @@ class Partitioner(Openable):
         self._condition.notify_all()
 
     def _claimed(self, number: int, task: asyncio.Task[None]) -> None:
-        """Draw the consequences of a claim that succeeded, failed or was called off."""
+        """Handle a claim task that succeeded, failed or was cancelled."""
         del self._claiming[number]
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(error)
@@ -344,25 +344,25 @@ class Partitioner(Openable):
     def _fail(self, error: BaseException) -> None:
         if not self._closing:
             defect = None if isinstance(error, RecipeError) or self._client._core.channel.closed else error
-            logger.error("group %r: this member is out: %s", self.name, error, exc_info=defect)
+            logger.error("group %r: this member stopped after an error: %s", self.name, error, exc_info=defect)
         self._condition.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
-    # being a member
+    # membership
 
     async def _join(self) -> None:
-        """Make a session and be there."""
+        """Open a session and register this member."""
         session = self._session = Session(self._client, ttl=self._ttl)
         await session.open()
         await agree_on_size(
             self._client, to_bytes(self._base + COUNT), self.partitions, f"group {self.name!r} of partitions"
         )
-        # Repeating this after an unknown outcome is right: it writes what is meant to be there now.
+        # The put is idempotent, so it is safe to retry after an unknown outcome.
         result = await self._client.put(f"{self._base}{MEMBERS}{self.member}", "", lease=session)
         self._joined_at = result.revision
         self._missing.clear()
 
     async def _keep(self) -> None:
-        """Be a member, session after session."""
+        """Stay in the group, rejoining after each lost session."""
         retry = Retry(logger, f"group {self.name!r}")
         while True:
             try:
@@ -384,11 +384,11 @@ class Partitioner(Openable):
             await retry.backoff()
 
     async def _live(self, session: Session) -> None:
-        """Stand for leader until the session is lost, or somebody took this member's key away."""
+        """Campaign for leadership until the session is lost or this member's key is deleted."""
         loop = asyncio.get_running_loop()
         tasks = [
-            loop.create_task(self._dealer.lead(session, self.member)),
-            loop.create_task(self._dealer.stand_in(self.member)),
+            loop.create_task(self._assignor.lead(session, self.member)),
+            loop.create_task(self._assignor.run_fallback(self.member)),
             loop.create_task(session.lost.wait()),
             loop.create_task(self._removed()),
         ]
@@ -402,43 +402,43 @@ class Partitioner(Openable):
             await shielded(_all(tasks))
 
     async def _removed(self) -> None:
-        """Return when this member's key is not there any more; looked up when an assignment leaves it out."""
+        """Return once this member's key is deleted. Checked whenever an assignment omits the member."""
         key = f"{self._base}{MEMBERS}{self.member}"
         while True:
             await self._missing.wait()
             self._missing.clear()
             if await Retry(logger, f"group {self.name!r}").call(lambda: self._client.get(key)) is None:
-                logger.warning("group %r: somebody deleted this member's key", self.name)
+                logger.warning("group %r: another client deleted this member's key", self.name)
                 return
 
     async def _leave(self) -> None:
-        """End the session, and with it every key of this member; those who hold partitions are told first."""
+        """Close the session, which notifies partition holders and then deletes all keys of this member."""
         self._joined_at = 0
         claiming = list(self._claiming.values())
         for task in claiming:
             task.cancel()
         await self._session.close()
-        for partition in list(self._new):  # lost, and nobody was given them
+        for partition in list(self._new):  # lost before they were delivered
             self._drop(partition)
         self._new.clear()
         await shielded(_all([*claiming, *self._dropping]))
 
-    # life
+    # lifecycle
 
     async def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Join the group. Cancelling leaves nothing behind.
+        """Join the group. Cancellation-safe.
 
         Args:
-            timeout: Seconds to wait, also for servers that are away. When None, these are waited for as long as the
-                client's timeout says.
+            timeout: Seconds to wait, including for an unreachable cluster. By default, requests use the client's
+                timeout.
 
         Raises:
-            TimeoutError: it was not in time.
-            SizeConflictError: the group has another number of partitions.
-            ClientError: the servers refused.
+            TimeoutError: the group was not joined within the timeout.
+            SizeConflictError: the group has a different number of partitions.
+            ClientError: the server rejected a request.
         """
         if self._task is not None:
-            raise RuntimeError("a partitioner is opened once: make a new one")
+            raise RuntimeError("a partitioner can only be opened once: create a new one")
         self._origin = Origin()
         async with TimeLimit(timeout, lambda time: f"group {self.name!r} was not joined in {time}"):
             await opening(self._client, self._open(patient=timeout is not None), lambda _: self._undo_open())
@@ -446,7 +446,7 @@ class Partitioner(Openable):
         return self
 
     async def _open(self, *, patient: bool) -> None:
-        """Join the group; a patient caller waits for servers that are away."""
+        """Join the group. With ``patient``, retry while the cluster is unreachable."""
         retry = Retry(logger, f"group {self.name!r}")
         try:
             while True:
@@ -468,15 +468,15 @@ class Partitioner(Openable):
         await self._mirror.close()
 
     async def close(self) -> None:
-        """Leave the group: partitions that are still worked on are lost, the others take over at once.
+        """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
 
-        May be called again. While the servers are away this goes on in the background, after the client's timeout or
-        soon after a cancellation, and what is left behind ends with the ttl.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background. Any remaining keys expire with the TTL.
         """
         if not self._closing:
             self._closing = True
             if self._origin is not None and self._origin.is_parent:
-                return  # all there is belongs to the parent
+                return  # all resources belong to the parent
             self._condition.notify_all()
             await closing(self._client, self._close())
 
@@ -484,7 +484,7 @@ class Partitioner(Openable):
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
-        await self._leave()  # the task may not have begun
+        await self._leave()  # the task may not have started
         await self._mirror.close()
 
     def __repr__(self) -> str:

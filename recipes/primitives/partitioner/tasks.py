@@ -1,8 +1,7 @@
-"""Working on the partitions of a member, a task for each: what ``Partitioner.run`` does.
+"""Runs one task per owned partition, for ``Partitioner.run``.
 
-A task ends when its partition is lost, when it was revoked and the time to finish has passed, and when everything ends.
-Work on a thread, which blocking programs have, cannot be cancelled. It sees that ``revoked`` is set; so that is set in
-each of these cases.
+A task is cancelled when its partition is lost, when the drain period after a revocation expires, and on shutdown.
+Blocking programs work on threads, which cannot be cancelled, so ``revoked`` is also set in each of these cases.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ logger = logging.getLogger("recipes.partitioner.tasks")
 
 
 class Workable(Protocol):
-    """A partition, as far as the work on it is concerned; released when its ``async with`` is left."""
+    """The part of a partition that its task needs. Exiting ``async with`` releases it."""
 
     revoked: LostEvent
 
@@ -36,15 +35,15 @@ P = TypeVar("P", bound=Workable)
 
 
 async def work_on_all(partitions: AsyncIterator[P], work: Callable[[P], Awaitable[None]], *, drain: float) -> None:
-    """Run ``work(partition)`` for each partition that comes, until cancelled or until no more come.
+    """Run ``work(partition)`` for each partition, until cancelled or the iterator is exhausted.
 
     Args:
-        partitions: The partitions, as they fall to this member.
+        partitions: The partitions, as this member acquires them.
         work: Should return soon after ``partition.revoked`` is set.
-        drain: Seconds it is given for that before it is cancelled.
+        drain: Seconds to wait after revocation before cancelling ``work``.
 
     Raises:
-        Exception: what ``work`` or the next partition raised; the other tasks are cancelled then.
+        Exception: any exception from ``work`` or the iterator; the other tasks are cancelled.
     """
     worked_on: set[P] = set()
 
@@ -53,7 +52,7 @@ async def work_on_all(partitions: AsyncIterator[P], work: Callable[[P], Awaitabl
         try:
             await _work_on(partition, work, drain)
         except Exception:
-            logger.exception("the work on %r failed", partition)  # raising it waits until the others have ended
+            logger.exception("the work on %r failed", partition)  # it is only raised after the other tasks exit
             raise
         finally:
             worked_on.discard(partition)

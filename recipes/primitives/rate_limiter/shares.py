@@ -1,9 +1,8 @@
-"""How a limit on calls a second is divided among processes, and how one process keeps to its share. Pure; time arrives
-as an argument.
+"""Divides a rate limit among processes, and enforces one process's share. Sans-I/O: time is an argument.
 
-Each process says how many calls a second it wants. All of them see the same wishes and compute the same shares, whose
-sum is the limit. A process takes a smaller share at once, and a larger one only after a moment. By then the others have
-seen what made it larger, so the limit also holds while shares change.
+Each process publishes its demand in calls per second. All processes see the same demands and compute the same shares,
+which add up to the limit. A smaller share applies immediately, a larger one only after a delay. By then the other
+processes have seen the same change, so the limit also holds while shares change.
 """
 
 from __future__ import annotations
@@ -15,27 +14,28 @@ from typing import TypeVar
 Name = TypeVar("Name", str, bytes)
 
 RESERVED = 0.1
-"""The part of the limit that is divided evenly, whatever processes want: one that was idle can begin at once, and has
-something to go on with during an outage."""
+"""The fraction of the limit that is divided evenly regardless of demand, so that an idle process can start immediately
+and has some capacity during an outage.
+"""
 
 SETTLE_SECONDS = 0.5
-"""How long a larger share waits: in this time, the other processes have heard of its reason."""
+"""The delay before a larger share applies, in which the other processes learn of the change."""
 
 WANTED_STEPS = 6
-"""Wishes are rounded up to the limit halved so many times at most: few steps make few writes."""
+"""Demand is rounded up to the limit halved at most this many times. Fewer steps mean fewer writes."""
 
 HEADROOM = 1.25
-"""A process wants so much more than it uses."""
+"""The ratio of a process's demand to its usage."""
 
 USE_SECONDS = 5
-"""For so many seconds a process has to use less before it wants less."""
+"""Seconds of lower usage before a process lowers its demand."""
 
 
-def fair_share(limit: float, wishes: Mapping[Name, float], who: Name) -> float:
-    """Return the calls a second that fall to ``who``.
+def fair_share(limit: float, demands: Mapping[Name, float], who: Name) -> float:
+    """Return the share of ``who`` in calls per second, by max-min fairness.
 
-    Nobody gets less than an equal part of what is reserved. Beyond that, small wishes are met, and those who want more
-    get equal parts of the rest. What nobody wants is divided evenly.
+    Every process gets at least an equal part of the reserve. Beyond that, small demands are met in full, and larger
+    ones split the rest equally. Unused capacity is divided evenly.
 
     >>> fair_share(100, {"a": 100, "b": 100}, "a")
     50.0
@@ -44,47 +44,47 @@ def fair_share(limit: float, wishes: Mapping[Name, float], who: Name) -> float:
     >>> fair_share(100, {"a": 20, "b": 0}, "b")
     42.5
     """
-    least = RESERVED * limit / len(wishes)
-    left, waiting = limit, len(wishes)
+    least = RESERVED * limit / len(demands)
+    left, waiting = limit, len(demands)
     share = 0.0
     found = False
-    for name, wish in sorted(wishes.items(), key=lambda item: (item[1], item[0])):
-        given = min(max(wish, least), left / waiting)
+    for name, demand in sorted(demands.items(), key=lambda item: (item[1], item[0])):
+        given = min(max(demand, least), left / waiting)
         left -= given
         waiting -= 1
         if name == who:
             share, found = given, True
     if not found:
         raise KeyError(who)
-    return share + left / len(wishes)
+    return share + left / len(demands)
 
 
 class SettledShare:
-    """A share as it may be used: the smallest of the last :data:`SETTLE_SECONDS`.
+    """The usable share: the minimum over the last :data:`SETTLE_SECONDS`.
 
     Args:
-        now: The present; before, the process had no share.
+        now: The current time. The share is 0 until then.
     """
 
     __slots__ = ("_changes",)
 
     def __init__(self, now: float) -> None:
-        self._changes = deque([(now, 0.0)])  # since when which share
+        self._changes = deque([(now, 0.0)])  # (since, share)
 
     def update(self, now: float, share: float) -> None:
-        """Take note of the present share."""
+        """Record the current share."""
         if self._changes[-1][1] != share:
             self._changes.append((now, share))
 
     def at(self, now: float) -> float:
-        """Return what may be used."""
+        """Return the usable share."""
         changes = self._changes
         while len(changes) > 1 and changes[1][0] <= now - SETTLE_SECONDS:
             changes.popleft()
         return min(share for _, share in changes)
 
     def steps(self, now: float) -> Iterator[tuple[float, float]]:
-        """Yield each moment since the last look at which a share settled, then the present; with what may be used."""
+        """Yield ``(time, usable share)`` for each change that settled since the last call, and then for ``now``."""
         changes = self._changes
         while len(changes) > 1 and (moment := changes[1][0] + SETTLE_SECONDS) <= now:
             changes.popleft()
@@ -92,15 +92,15 @@ class SettledShare:
         yield now, self.at(now)
 
     def settles_in(self, now: float) -> float | None:
-        """Return the seconds until what may be used can be more, None when nothing has changed lately."""
+        """Return the seconds until the usable share can increase, or None if no change is pending."""
         return self._changes[1][0] + SETTLE_SECONDS - now if len(self._changes) > 1 else None
 
 
-class Allowance:
-    """Calls that may be made: they grow with time, up to a limit, and are taken.
+class TokenBucket:
+    """A token bucket.
 
     Args:
-        now: The present; there is none yet.
+        now: The current time. The bucket starts empty.
     """
 
     __slots__ = ("_calls", "_most", "_rate", "_since")
@@ -110,29 +110,29 @@ class Allowance:
         self._rate = self._most = 0.0
         self._since = now
 
-    def grow(self, now: float, rate: float, most: float) -> None:
-        """Add what came since the last time, on the terms in force then; ``rate`` and ``most`` are from now on."""
+    def refill(self, now: float, rate: float, most: float) -> None:
+        """Add the tokens accrued at the previous settings, then switch to ``rate`` and the capacity ``most``."""
         self._calls = min(most, self._most, self._calls + (now - self._since) * self._rate)
         self._since, self._rate, self._most = now, rate, most
 
     def take(self, calls: int, most: float) -> bool:
-        """Take so many calls if they are there. More than ``most`` are taken once that many are there, and owed."""
+        """Take ``calls`` tokens if available. A request above the capacity needs a full bucket and leaves a debt."""
         if self._calls + 1e-9 < min(calls, most):
             return False
         self._calls -= calls
         return True
 
     def missing_seconds(self, calls: int, most: float) -> float:
-        """Return how long it takes until so many can be taken; infinity without a share."""
+        """Return the seconds until ``calls`` tokens can be taken, or infinity if the rate is 0."""
         missing = min(calls, most) - self._calls
         return missing / self._rate if self._rate else float("inf")
 
 
 class Demand:
-    """How many calls a second a process wants, from what it asked for; changes rarely.
+    """Estimates a process's demand in calls per second. The estimate is rounded, so it changes rarely.
 
     Args:
-        limit: The limit of all.
+        limit: The total limit.
     """
 
     __slots__ = ("_asked", "_limit", "_seconds", "wanted")
@@ -145,26 +145,26 @@ class Demand:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing was asked for lately."""
+        """Whether no calls were requested recently."""
         return not self._asked and not self.wanted and not any(self._seconds)
 
     def ask(self, calls: int) -> None:
-        """Take note that somebody wants to make calls."""
+        """Record a request for ``calls`` calls."""
         self._asked += calls
 
     def fall_short(self) -> None:
-        """Take note that somebody has to wait: as much is wanted as there is, until it shows how much is used."""
+        """Record that a caller must wait. Demand rises to the full limit until the actual usage is known."""
         self._asked = max(self._asked, self._limit)
         self.wanted = self._limit
 
     def second_passed(self) -> None:
-        """Work out anew what is wanted; called once a second while the process is not idle."""
+        """Recompute the demand. Called once per second while the process is not idle."""
         self._seconds.append(self._asked)
         self._asked = 0.0
         self.wanted = self._rounded(max(self._seconds) * HEADROOM)
 
     def _rounded(self, calls: float) -> float:
-        """Round up to the limit, its half, a quarter and so on; to 0 when it is less than the smallest of these."""
+        """Round up to the limit, its half, its quarter and so on, or down to 0 below the smallest step."""
         step = self._limit
         for _ in range(WANTED_STEPS):
             if calls > step / 2:

@@ -81,7 +81,7 @@ async def test_a_killed_run_is_told_and_repeated_if_asked(
             first.kill()
             await end_of(first)
             await kv.delete("fires.claims/", prefix=True)  # as the end of the lease would
-            await complaint(second, "is begun again" if retry else f":{first.pid} died")
+            await complaint(second, "is being retried" if retry else f":{first.pid} died")
             run = await reached(kv, "job", "ended" if retry else "given up")
             assert run.process.endswith(f":{(second if retry else first).pid}")
             second.terminate()

@@ -348,7 +348,7 @@ async def test_a_run_that_kills_its_processes_is_given_up(
     cron.close()
     with pytest.raises(StopAsyncIteration):
         await waiting
-    assert "given up" in caplog.text
+    assert "is abandoned" in caplog.text
 
 
 def daily_an_hour_ago() -> str:

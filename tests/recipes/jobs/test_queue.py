@@ -205,7 +205,7 @@ async def test_a_cancelled_body_gives_the_job_back_uncounted(kv: Client) -> None
         assert job is not None
         assert job.tries == 1
         await job.ack()
-        with pytest.raises(NotHeldError, match="acknowledged already"):
+        with pytest.raises(NotHeldError, match="already acknowledged"):
             await job.nack()
 
 

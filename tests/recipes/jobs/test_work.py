@@ -111,7 +111,7 @@ async def test_nothing_to_do(kv: Client) -> None:
         with pytest.raises(StopAsyncIteration):
             await asyncio.wait_for(waiting, SECONDS)
     assert len(await kv.range("", prefix=True)) == 0
-    with pytest.raises(ValueError, match="without @"):
+    with pytest.raises(ValueError, match="must not contain @"):
         Work(kv, "a@b")
 
 
@@ -158,7 +158,7 @@ class TestWhoWaitsForAResult:
             await (await ada.next(timeout=SECONDS)).nack("busy", delay=0.01)
             await (await ada.next(timeout=SECONDS)).nack("no such picture")
         for waiting in (early, work.result(job_id, timeout=SECONDS)):
-            with pytest.raises(JobFailedError, match="try 2 failed: no such picture") as caught:
+            with pytest.raises(JobFailedError, match="attempt 2 failed: no such picture") as caught:
                 await waiting
             assert (caught.value.error, caught.value.tries) == ("no such picture", 2)
 

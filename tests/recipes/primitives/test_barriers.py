@@ -54,7 +54,7 @@ async def test_a_barrier_holds_everybody_until_it_is_released(kv: Client, connec
     assert await barrier.is_held()
     waiter = asyncio.gather(*[Barrier(await connect(), "maintenance").wait(timeout=SECONDS) for _ in range(3)])
     await waits(waiter, kv)
-    with pytest.raises(TimeoutError, match=r"Barrier\('maintenance'\) is still up after 0\.05 s"):
+    with pytest.raises(TimeoutError, match=r"Barrier\('maintenance'\) is still held after 0\.05 s"):
         await barrier.wait(timeout=0.05)
     assert await barrier.release()
     assert not await barrier.release()

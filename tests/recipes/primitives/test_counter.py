@@ -135,7 +135,7 @@ async def test_cancelled_at_every_await_it_counts_once_or_not_at_all(kv: Client,
 
 async def test_what_is_no_number(kv: Client) -> None:
     await kv.put("visits", "many")
-    with pytest.raises(ValueError, match="'visits' holds b'many', which is no whole number"):
+    with pytest.raises(ValueError, match="'visits' holds b'many', which is not an integer"):
         await Counter(kv, "visits").add()
     for wrong in (1.5, True, "1"):
         with pytest.raises(TypeError, match="delta="):
@@ -199,7 +199,7 @@ async def test_tasks_of_one_client_do_not_race(kv: Client, tasks: int, monkeypat
 async def test_one_that_is_always_quicker_does_not_starve_another(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.primitives.counter.PATIENCE", 0)
+    monkeypatch.setattr("recipes.primitives.counter.STARVATION_FRACTION", 0)
     monkeypatch.setattr("recipes.primitives.counter.CONFLICT_SECONDS", 0)
     other, txn = await connect(), Client.txn
     turns = {kv: asyncio.Semaphore(0), other: asyncio.Semaphore(1)}

@@ -88,5 +88,5 @@ async def test_bad_arguments(kv: Client) -> None:
         Group(kv, "a").join("a/b")
     with pytest.raises(ValueError, match="ttl=1"):
         Group(kv, "a").join(ttl=1)
-    with pytest.raises(TypeError, match="give text"):
+    with pytest.raises(TypeError, match="expected a string"):
         Group(kv, "a").join(data=7)  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes import Client, Partition, Partitioner, Put, SessionLostError, SizeConflictError
-from recipes.primitives.partitioner.assignor import Assignment, deal
+from recipes.primitives.partitioner.assignor import Assignment, rebalance
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
@@ -40,7 +40,7 @@ def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partit
     before = Assignment()
     for number, members in enumerate(steps):
         count = last if number == len(steps) - 1 else partitions
-        after = deal(before, members, count)
+        after = rebalance(before, members, count)
         sizes = [len(after.members[name]) for name in members]
         assert set(after.members) == members
         assert sorted(sum(after.members.values(), ())) == list(range(count))
@@ -52,7 +52,7 @@ def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partit
         if partitions == count:
             assert sum(len(after.of(name) & before.of(name)) for name in members) == most
         assert Assignment.decode(after.encode()) == after
-        assert deal(after, members, count) is after
+        assert rebalance(after, members, count) is after
         assert after.generation in (before.generation, before.generation + 1)
         before = after
 

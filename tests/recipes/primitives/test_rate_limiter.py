@@ -10,7 +10,14 @@ from hypothesis import strategies as st
 
 from recipes import AcquireTimeoutError, Client, RateLimiter
 from recipes.client.lease_clock import now
-from recipes.primitives.rate_limiter.shares import RESERVED, SETTLE_SECONDS, Allowance, Demand, SettledShare, fair_share
+from recipes.primitives.rate_limiter.shares import (
+    RESERVED,
+    SETTLE_SECONDS,
+    Demand,
+    SettledShare,
+    TokenBucket,
+    fair_share,
+)
 from recipes.testing import EmbeddedNode
 from tests.recipes.conftest import Connect
 from tests.recipes.timeouts import short_timeout
@@ -25,14 +32,14 @@ LIMIT = 100.0
 
 
 @given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
-def test_shares_sum_up_to_the_limit_and_leave_nobody_without(wishes: list[float]) -> None:
-    named = {str(number): wish for number, wish in enumerate(wishes)}
+def test_shares_sum_up_to_the_limit_and_leave_nobody_without(demands: list[float]) -> None:
+    named = {str(number): demand for number, demand in enumerate(demands)}
     shares = {name: fair_share(LIMIT, named, name) for name in named}
     assert sum(shares.values()) == pytest.approx(LIMIT)
-    least = RESERVED * LIMIT / len(wishes)
-    for name, wish in named.items():
+    least = RESERVED * LIMIT / len(demands)
+    for name, demand in named.items():
         assert shares[name] >= least - 1e-6
-        if shares[name] < wish - 1e-6:  # who gets less than it wants gets as much as anybody
+        if shares[name] < demand - 1e-6:  # who gets less than it wants gets as much as anybody
             assert shares[name] == pytest.approx(max(shares.values()))
 
 
@@ -47,13 +54,13 @@ def test_the_limit_holds_while_shares_change(
     time = 0.0
     present: dict[str, float] = {}
     heard: list[tuple[float, int, dict[str, float]]] = []
-    for pause, who, wish in changes:
+    for pause, who, demand in changes:
         time += pause
         present = {name: other for name, other in present.items() if name != str(who)}
-        if wish is None:
+        if demand is None:
             heard.append((time, who, present))
         else:
-            present[str(who)] = wish
+            present[str(who)] = demand
         heard += [(time + delay, listener, present) for listener, delay in enumerate(delays)]
     shares = [SettledShare(0.0) for _ in delays]
     for moment, together in groupby(sorted(heard, key=lambda event: event[:2]), key=lambda event: event[0]):
@@ -65,24 +72,24 @@ def test_the_limit_holds_while_shares_change(
 
 @given(st.floats(1, 100), st.lists(st.floats(0, 0.5), min_size=1, max_size=50))
 def test_no_span_has_more_calls_than_rate_and_burst_allow(rate: float, pauses: list[float]) -> None:
-    allowance = Allowance(0.0)
-    allowance.grow(0.0, rate, 3)
+    bucket = TokenBucket(0.0)
+    bucket.refill(0.0, rate, 3)
     time, taken = 0.0, 0
     for pause in pauses:
         time += pause
-        allowance.grow(time, rate, 3)
-        while allowance.take(1, 3):
+        bucket.refill(time, rate, 3)
+        while bucket.take(1, 3):
             taken += 1
         assert taken <= time * rate + 1e-6
-        assert allowance.missing_seconds(1, 3) > 0
+        assert bucket.missing_seconds(1, 3) > 0
 
 
 def test_calls_that_count_for_more_than_a_burst_are_owed() -> None:
-    allowance = Allowance(0.0)
-    allowance.grow(0.0, 10, 2)
-    allowance.grow(1.0, 10, 2)
-    assert allowance.take(12, 2)
-    assert allowance.missing_seconds(1, 2) == pytest.approx(1.1)
+    bucket = TokenBucket(0.0)
+    bucket.refill(0.0, 10, 2)
+    bucket.refill(1.0, 10, 2)
+    assert bucket.take(12, 2)
+    assert bucket.missing_seconds(1, 2) == pytest.approx(1.1)
 
 
 def test_wishes_change_rarely() -> None:
@@ -147,7 +154,7 @@ async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Clie
 async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
     async with RateLimiter(kv, "api", 0.01) as limiter:
         assert not await limiter.try_acquire()
-        with pytest.raises(AcquireTimeoutError, match=r"limit 'api': no call was free in 0.1 s"):
+        with pytest.raises(AcquireTimeoutError, match=r"limit 'api': no call was allowed in 0.1 s"):
             await limiter.acquire(timeout=0.1)
         waiting = asyncio.ensure_future(limiter.acquire())
         await asyncio.sleep(0)
@@ -183,7 +190,7 @@ async def test_a_limit_outlives_its_client(endpoint: str, namespace: str, caplog
     for _ in range(300):  # longer than the session lives
         await limiter.acquire()
     assert now() - began >= 2.8
-    assert "ended with its client" in caplog.text
+    assert "stopped because its client was closed" in caplog.text
     await limiter.close()
 
 
@@ -234,25 +241,25 @@ async def test_bad_arguments(kv: Client) -> None:
 
 
 def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
-    settled, allowance = SettledShare(0.0), Allowance(0.0)
+    settled, bucket = SettledShare(0.0), TokenBucket(0.0)
     settled.update(1.0, 2.0)
     for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
-        allowance.grow(moment, share, 100)
-    assert sum(allowance.take(1, 100) for _ in range(100)) == 6
+        bucket.refill(moment, share, 100)
+    assert sum(bucket.take(1, 100) for _ in range(100)) == 6
 
 
 def test_calls_that_were_saved_shrink_with_the_share() -> None:
-    allowance = Allowance(0.0)
-    allowance.grow(0.0, 100, 20)
-    allowance.grow(1.0, 100, 20)
-    allowance.grow(1.0, 25, 5)
-    assert sum(allowance.take(1, 5) for _ in range(20)) == 5
+    bucket = TokenBucket(0.0)
+    bucket.refill(0.0, 100, 20)
+    bucket.refill(1.0, 100, 20)
+    bucket.refill(1.0, 25, 5)
+    assert sum(bucket.take(1, 5) for _ in range(20)) == 5
 
 
 @pytest.mark.asyncio
 async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async with RateLimiter(kv, "alerts", 0.01) as limiter:
-        await eventually(lambda: limiter._wishes)
+        await eventually(lambda: limiter._demands)
         monkeypatch.setattr("recipes.primitives.rate_limiter.rate_limiter.now", lambda: now() + 101)
         assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]
 

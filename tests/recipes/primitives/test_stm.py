@@ -163,13 +163,13 @@ async def test_timeouts(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     # The next attempt would begin too late. (A deadline that passes during the last write leaves its outcome unknown.)
     monkeypatch.setattr(stm_module, "BACKOFF_SECONDS_MIN", 1e12)
     monkeypatch.setattr(stm_module, "BACKOFF_SECONDS_MAX", 1e12)
-    with pytest.raises(TimeoutError, match=r"the transaction lost 1 races against others in 30 s"):
+    with pytest.raises(TimeoutError, match=r"the transaction had 1 conflicts in 30 s"):
         await STM(kv).run(disturbed, timeout=30)
 
     async def hanging(tx: Transaction) -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(TimeoutError, match=r"did not end in 0\.05 s, 1 attempts"):
+    with pytest.raises(TimeoutError, match=r"did not finish in 0\.05 s, after 1 attempts"):
         await STM(kv).run(hanging, timeout=0.05)
     assert await kv.get("b") is None
 

@@ -536,7 +536,7 @@ async def test_a_topic_keeps_the_newest(kv: Client) -> None:
 
 async def test_bad_arguments(kv: Client) -> None:
     topic = Topic(kv, "orders")
-    with pytest.raises(ValueError, match="1048577 bytes to topic 'orders': at most 1048576"):
+    with pytest.raises(ValueError, match="1048577 bytes to topic 'orders': the limit is 1048576"):
         await topic.publish("x" * (1024 * 1024 + 1))
     with pytest.raises(ValueError, match="keep_seconds=0"):
         Topic(kv, "orders", keep_seconds=0)
