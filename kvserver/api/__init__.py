@@ -1,11 +1,11 @@
-"""The gRPC services: decode, check, call the node's facade, answer.
+"""The gRPC services: decode and validate a request, call the node's facade, and respond.
 
-One module a service. A handler knows nothing but the facade (``kvserver.node.service``), the messages and the
-connection it answers on, of which it uses ``respond`` and ``fail`` (unary) or ``send``, ``finish`` and
-``buffered_bytes`` (streams): whatever offers these can drive the same methods. What a request may not be is checked
-here, as etcd does before it proposes anything; what depends on the state is decided where the state is.
+There is one module per service. A handler depends only on the facade (``kvserver.node.service``), the messages and its
+connection. It uses ``respond`` and ``fail`` (unary) or ``send``, ``finish`` and ``buffered_bytes`` (streams), so any
+object with these methods can drive it. As in etcd, stateless validation happens here, before anything is proposed.
+Checks that depend on the state belong to the state machine.
 
-What must not live here: state that outlives a call (but for open streams), knowledge of Raft, disks or HTTP/2.
+Not in this package: state that outlives a call (except open streams), Raft, disks and HTTP/2.
 """
 
 from kvserver.api.methods import build_methods

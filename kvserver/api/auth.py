@@ -1,7 +1,7 @@
-"""The Auth service: users, roles and permissions, and logging in.
+"""The Auth service: users, roles, permissions and login.
 
-A password is hashed before anything is proposed, and a token is known to the cluster by its digest alone, so neither
-stands in a log, a snapshot or a message to another member.
+Passwords are hashed before they are proposed, and only the digest of a token is replicated. Neither secret appears in a
+log, a snapshot or a peer message.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from kvserver.wire.server import RequestHead, Responder, UnaryHandler, UnaryMeth
 PREFIX = b"/etcdserverpb.Auth/"
 
 _tasks: set[asyncio.Task[None]] = set()
-"""Calls that wait for a password: the event loop holds tasks only weakly."""
+"""Strong references to calls awaiting a password hash: the event loop references tasks only weakly."""
 
 
 def _awaited(name: str, method: Callable[[Any], Coroutine[None, None, bytes]]) -> Callable[[Any, Done], None]:
-    """Make a call of a coroutine."""
+    """Adapt a coroutine function to the callback interface."""
 
     async def run(request: object, done: Done) -> None:
         try:
@@ -50,11 +50,7 @@ def _awaited(name: str, method: Callable[[Any], Coroutine[None, None, bytes]]) -
 
 
 class AuthService:
-    """The calls of the service that are more than a change in the log.
-
-    Args:
-        node: the facade.
-    """
+    """The Auth RPCs that need more than a log entry."""
 
     def __init__(self, node: NodeService) -> None:
         self._node = node
@@ -69,19 +65,19 @@ class AuthService:
         return await self._node.call(self._node.change_auth, "UserAdd", request)
 
     async def user_change_password(self, request: pb.AuthUserChangePasswordRequest) -> bytes:
-        """Give a user another password; with an empty one nobody can log in as this user."""
+        """Change a user's password. An empty password disables password login for the user."""
         request.hashedPassword = await self._passwords.hash(request.password) if request.password else ""
         request.password = ""
         return await self._node.call(self._node.change_auth, "UserChangePassword", request)
 
     async def authenticate(self, client: str, request: pb.AuthenticateRequest) -> bytes:
-        """Log a user in.
+        """Authenticate a user and issue a token.
 
-        An unknown user, a wrong password and a user who has none are answered alike, and after the same time.
+        An unknown user, a wrong password and a user without a password get the same error after the same delay.
 
         Args:
-            client: the address of who asks.
-            request: name and password.
+            client: the client's address.
+            request: the user name and password.
         """
         node = self._node
         while True:
@@ -101,7 +97,7 @@ class AuthService:
             try:
                 await node.call(node.log_in, request.name, digest_of(token.encode()), revision)
             except errors.AuthOldRevisionError:
-                continue  # the password may have been changed while it was compared
+                continue  # the password may have changed during verification
             return pb.AuthenticateResponse(header=node.response_header(), token=token).SerializeToString()
 
     # -- reading ------------------------------------------------------------------------------------------------------
@@ -120,7 +116,7 @@ class AuthService:
         return await future
 
     def reading(self, answer: Callable[[AuthStore, Any], Any]) -> Callable[[Any, Done], None]:
-        """Make a call that is answered from users and roles as they are on a majority of the members."""
+        """Build a method that responds from a linearizable read of the auth store."""
 
         def method(request: object, done: Done) -> None:
             def read(auth: AuthStore | KvError) -> None:
@@ -161,7 +157,7 @@ def _role(auth: AuthStore, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResp
 
 
 def _authenticate_call(node: NodeService, service: AuthService) -> UnaryHandler:
-    """Make the handler of Authenticate, which has to know where a call comes from."""
+    """Build the Authenticate handler, which needs the client's address."""
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         client = conn.peer.rpartition(":")[0]

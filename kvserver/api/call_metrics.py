@@ -1,4 +1,4 @@
-"""How long unary calls take, by method: what ``--metrics=extensive`` adds, and what it costs only then."""
+"""Per-method latency histograms for unary calls. They are only recorded with ``--metrics=extensive``."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from kvserver.metrics import Histogram, Value
 from kvserver.wire.server import RequestHead, Responder, StreamMethod, UnaryHandler, UnaryMethod
 
 BOUNDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Prometheus's default, which etcd has too."""
+"""Prometheus's default buckets, as in etcd."""
 
 
 class TimedCall:
-    """Stands for the connection of one call, and notes when the call is answered."""
+    """A connection wrapper that records the latency of one call."""
 
     __slots__ = ("_conn", "_seconds", "_started")
 
@@ -28,17 +28,17 @@ class TimedCall:
         return self._conn.peer
 
     def respond(self, stream_id: int, message: bytes) -> None:
-        """Answer the call."""
+        """Send the response."""
         self._seconds.observe(time.monotonic() - self._started)
         self._conn.respond(stream_id, message)
 
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
-        """Answer the call with a large message."""
+        """Send a large response in parts."""
         self._seconds.observe(time.monotonic() - self._started)
         self._conn.respond_in_parts(stream_id, parts)
 
     def fail(self, stream_id: int, code: int, message: str) -> None:
-        """Answer the call with an error."""
+        """Fail the call."""
         self._seconds.observe(time.monotonic() - self._started)
         self._conn.fail(stream_id, code, message)
 
@@ -53,7 +53,7 @@ class CallTimes:
         self._by_path: dict[bytes, Histogram] = {}
 
     def timed(self, methods: Mapping[bytes, UnaryMethod | StreamMethod]) -> dict[bytes, UnaryMethod | StreamMethod]:
-        """Return the methods with unary ones timed."""
+        """Return the methods, with the unary ones instrumented."""
         return {
             path: UnaryMethod(self._timed(path, method.handler)) if isinstance(method, UnaryMethod) else method
             for path, method in methods.items()

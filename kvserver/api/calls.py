@@ -1,16 +1,16 @@
-"""Unary calls: one shape for all of them, from the message's bytes to ``respond`` or ``fail``.
+"""The common handler for unary calls, from the request bytes to ``respond`` or ``fail``.
 
-Ways for a call to fail, all ending in exactly one answer:
+Every call gets exactly one response. A call fails when:
 
-- the metadata asks for what cannot be given (:func:`metadata_error`);
-- the member is a learner, and the request is not one of the few that it serves;
-- authentication is enabled, and the caller may not do this (``node.users``);
-- the bytes are no message: INTERNAL, in grpc-go's words;
-- the request is refused by its check, or the node answers an error: that error's code and text;
-- anything else is a fault of ours: logged with its traceback, UNKNOWN to the client.
+- its metadata is invalid or requires a leader and there is none (:func:`metadata_error`);
+- the member is a learner, and learners do not serve the request;
+- authentication is enabled and the caller lacks permission (``node.users``);
+- the request cannot be decoded: INTERNAL, with grpc-go's message;
+- validation fails or the node returns an error: that error's code and message;
+- any other exception is raised: it is logged with its traceback, and the client gets UNKNOWN.
 
-A call whose stream is gone meanwhile needs nothing here: the connection drops its answer. So is the answer of a call
-whose deadline has passed: the client resets the stream then.
+Closed streams need no handling here, because the connection discards their responses. The same applies to a call past
+its deadline, whose stream the client resets.
 """
 
 from __future__ import annotations
@@ -37,40 +37,40 @@ log = logging.getLogger(__name__)
 Request = TypeVar("Request")
 
 Call = tuple[Responder, int, Any, int, float]
-"""A call under way: connection, stream id, the request, its size, and when it began."""
+"""An in-flight call: connection, stream id, request, request size and start time."""
 
 Answer = Callable[[Call, Result], None]
-"""Completes a call. Bound to one it is a facade's ``done``: by ``MethodType``, which costs less than ``partial``."""
+"""Completes a call. Bound to a call with ``MethodType`` (cheaper than ``partial``), it is the facade's ``done``."""
 
 HAS_LEADER = b"hasleader"
 VERSION = b"client-api-version"
 
 INTERNAL_ERROR_TEXT = "kvserver: internal error, see the server's log"
-"""What a client is told of a fault of ours: nothing of its inside."""
+"""The message a client gets for a server bug. It reveals no internals."""
 
 
 class Leadership(Protocol):
-    """What the checks before any call need of the node."""
+    """The part of the node that the pre-call checks need."""
 
     is_learner: bool
-    """Whether this member does not vote yet, and so serves next to nothing."""
+    """Whether this member is a learner, which serves only a few RPCs."""
     is_restricted: bool
-    """Whether not every call is served: this member is a learner, or authentication is enabled."""
+    """Whether calls need extra checks: this member is a learner, or authentication is enabled."""
     users: Users
-    """Who may do what."""
+    """The authorizer."""
     times: RequestTimes
-    """How long requests take."""
+    """Request latency metrics."""
 
     @property
     def is_leaderless(self) -> bool:
         """Whether there has been no leader for an election timeout; until then calls wait for the next one."""
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Call back, again and again, while there has been no leader for three election timeouts."""
+        """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""
 
 
 def metadata_error(node: Leadership, metadata: Mapping[bytes, bytes]) -> KvError | None:
-    """Check what a call's metadata asks for: a leader (``hasleader``), a client API version that is text."""
+    """Check a call's metadata: ``hasleader`` requires a leader, and the client API version must be UTF-8."""
     if VERSION in metadata:
         try:
             metadata[VERSION].decode()
@@ -82,17 +82,17 @@ def metadata_error(node: Leadership, metadata: Mapping[bytes, bytes]) -> KvError
 
 
 def is_for_learners(request: object) -> bool:
-    """Return whether a learner serves this: reads that may be stale, and how it is. All else is for voting members."""
+    """Return whether a learner serves the request: only serializable reads, status and health checks."""
     return isinstance(request, StatusRequest | HealthCheckRequest) or (
         isinstance(request, RangeRequest) and request.serializable
     )
 
 
 def learner_error(metadata: Mapping[bytes, bytes]) -> KvError:
-    """Return the refusal of a learner, in the form on which the caller goes on with another member.
+    """Return a learner's rejection, in the form that makes this client fail over to another member.
 
-    etcd's client compares code and text with what its own release knows: FAILED_PRECONDITION since 3.6. Other clients,
-    which send no version, and older ones go on after UNAVAILABLE.
+    etcd's client matches both code and message, and expects FAILED_PRECONDITION since 3.6. Older clients, and clients
+    that send no version, fail over on UNAVAILABLE.
     """
     major, _, rest = metadata.get(VERSION, b"").partition(b".")
     minor = rest.partition(b".")[0]
@@ -102,19 +102,19 @@ def learner_error(metadata: Mapping[bytes, bytes]) -> KvError:
 
 
 def decode_error(error: DecodeError, *, streaming: bool = False) -> KvError:
-    """Return the error for a client whose bytes are no message, in grpc-go's words."""
+    """Return the error for a request that cannot be decoded, with grpc-go's message."""
     what = "failed to unmarshal the received message" if streaming else "error unmarshalling request:"
     return KvError(f"grpc: {what} {error}", Code.INTERNAL)
 
 
 def internal_error(method: str) -> KvError:
-    """Log the exception being handled; return what the client is told of it."""
+    """Log the current exception and return the error to send to the client."""
     log.exception("%s failed", method)
     return KvError(INTERNAL_ERROR_TEXT, Code.UNKNOWN)
 
 
 def answering(times: RequestTimes, name: str) -> Answer:
-    """Return the function that completes the calls of a method, and counts how long each took."""
+    """Return the function that completes a method's calls and records their latency."""
     answer = _answering(times, name)
     if name != "Txn":
         return answer
@@ -131,7 +131,7 @@ def _answering(times: RequestTimes, name: str) -> Answer:
     recent = durations.recent
 
     def answer(call: Call, result: Result) -> None:
-        """Hot: one call an answer."""
+        """Hot: called once per response."""
         conn, stream_id, request, size, started = call
         seconds = now() - started
         if isinstance(result, bytes):
@@ -152,7 +152,7 @@ def _answering(times: RequestTimes, name: str) -> Answer:
 
 
 def refuse(conn: Responder, stream_id: int, method: str, error: Exception) -> None:
-    """Fail a call for an exception that its handler caught."""
+    """Fail a call with the error for an exception that its handler caught."""
     if isinstance(error, DecodeError):
         error = decode_error(error)
     elif not isinstance(error, KvError):
@@ -161,7 +161,7 @@ def refuse(conn: Responder, stream_id: int, method: str, error: Exception) -> No
 
 
 def certificate_name(conn: object) -> str:
-    """Return the common name of a client's verified certificate; only connections that speak gRPC over TLS have it."""
+    """Return the common name of the verified client certificate. Only gRPC connections over TLS have one."""
     return getattr(conn, "peer_name", "")
 
 
@@ -176,7 +176,7 @@ def _restricted_call(
     start: Callable[[Done], None],
     done: Done,
 ) -> None:
-    """Make a call that not everybody may make, or not here."""
+    """Start a call on a learner, or with authentication enabled."""
     if node.is_learner and not is_for_learners(request):
         raise learner_error(head.metadata)
     check(request)
@@ -201,7 +201,7 @@ def _judged_call(
     start: Callable[[Done], None],
     done: Done,
 ) -> None:
-    """Make a call when it is known that its caller may."""
+    """Start a call once the caller is authorized."""
     if not users.enabled:
         start(done)
         return
@@ -222,16 +222,16 @@ def write_call(
     check: Callable[[Request], object],
     method: Callable[[bytes, Request, Done], None],
 ) -> UnaryHandler:
-    """Make the handler of a call that may end in the log: the facade gets the bytes beside the message.
+    """Build the handler of a call that may be proposed. The facade gets both the raw and the parsed request.
 
-    Hot: one call a client write (benchmark ``put``).
+    Hot: called once per client write (benchmark ``put``).
 
     Args:
         node: the facade.
-        name: the method's name, for the log.
+        name: the method name, for logging.
         parse: decodes the request.
-        check: raises a :class:`KvError` for a request that no state could make valid.
-        method: the facade's method.
+        check: raises :class:`KvError` if the request is invalid regardless of the state.
+        method: the facade method to call.
     """
     answer, now = answering(node.times, name), node.times.now
 
@@ -263,7 +263,7 @@ def read_call(
     check: Callable[[Request], object],
     method: Callable[[Request, Done], None],
 ) -> UnaryHandler:
-    """Make the handler of a call that is answered from the state. Hot: one call a client read (benchmark ``range``)."""
+    """Build the handler of a call served from the state. Hot: called once per client read (benchmark ``range``)."""
     answer, now = answering(node.times, name), node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
@@ -287,4 +287,4 @@ def read_call(
 
 
 def unchecked(request: object) -> None:
-    """The check of a request that cannot be wrong."""
+    """The no-op validator, for requests that are always valid."""

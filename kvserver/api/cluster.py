@@ -1,4 +1,4 @@
-"""The Cluster service, and kvserver's own Healing: who the members are, and changing them."""
+"""The Cluster service and kvserver's own Healing service: list and change the members."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _change_call(
     check: Callable[[Request], object],
     method: Callable[[Request, Done, float | None], None],
 ) -> UnaryHandler:
-    """Return the handler of a change of members, which is not begun after its client's deadline."""
+    """Build the handler of a membership change. The change is not started after the client's deadline."""
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         call = read_call(node, name, parse, check, lambda request, done: method(request, done, head.timeout_seconds))

@@ -1,10 +1,10 @@
-"""What the Lock and Election services share: contending for a name with keys in the order of their creation.
+"""The wait queue shared by the Lock and Election services: keys under a name, ordered by create revision.
 
-Each contender puts ``name/<lease in hex>``, held by its lease. The key below ``name/`` with the smallest creation
-revision owns the name; every other contender waits until no key older than its own is left, watching only the youngest
-of those, so that a release wakes one contender and not all.
+Each contender puts ``name/<lease in hex>``, attached to its lease. The key under ``name/`` with the lowest create
+revision owns the name. Every other contender waits until no older key is left. It watches only its immediate
+predecessor, so a release wakes one contender instead of all.
 
-Built on the facade alone, as any client could be: txn, range, delete, watch.
+Like a client-side recipe, this uses only txn, range, delete and watch.
 """
 
 from __future__ import annotations
@@ -39,25 +39,26 @@ from kvserver.proto.rpc_pb2 import (
 log = logging.getLogger(__name__)
 
 SESSION_TTL_SECONDS = 60
-"""TTL of the lease granted for a caller that brings none. The server does not renew it, as etcd does not; the caller
-may, its key names the lease."""
+"""TTL of the lease granted to a caller that supplies none. As in etcd, the server does not renew it. The caller can,
+because its key contains the lease id.
+"""
 
 EVENT_BATCHES_MAX = 64
-"""Deliveries held for a reader that is behind; above it the watcher catches up from the store's log."""
+"""Event batches buffered for a slow reader. Beyond this limit the watcher catches up from the store's history."""
 
 
 def as_client_error(error: KvError) -> KvError:
-    """Return what the node refuses as UNKNOWN with the same text.
+    """Convert a node error to UNKNOWN with the same message.
 
-    These services are clients of the others, and etcd answers what its client was told without its code. A member that
-    cannot serve now stays UNAVAILABLE: callers try another one for that.
+    In etcd these services are clients of the KV service, and pass on its errors without their code. UNAVAILABLE is
+    preserved, so that callers fail over to another member.
     """
     return error if error.code in (Code.UNAVAILABLE, Code.UNKNOWN) else KvError(error.message, Code.UNKNOWN)
 
 
 @contextmanager
 def as_client_errors() -> Iterator[None]:
-    """Turn what the node refuses into what :func:`as_client_error` says."""
+    """Convert node errors with :func:`as_client_error`."""
     try:
         yield
     except KvError as error:
@@ -68,7 +69,7 @@ def as_client_errors() -> Iterator[None]:
 
 
 class ClientCall(TaskCall):
-    """A call that is made by calls of other services; it is refused as those would be."""
+    """A call built on other services; its rejections are converted like their errors."""
 
     __slots__ = ()
 
@@ -96,19 +97,19 @@ async def run_txn(node: NodeService, request: TxnRequest) -> TxnResponse:
 
 
 async def delete_key(node: NodeService, request: DeleteRangeRequest) -> bytes:
-    """Delete what a request names; return the serialized response."""
+    """Delete a range and return the serialized response."""
     return await node.call(node.delete_range, request.SerializeToString(), request)
 
 
 async def grant_session(node: NodeService) -> int:
-    """Grant a lease for a caller without one; return its id."""
+    """Grant a lease to a caller that has none, and return its id."""
     request = LeaseGrantRequest(TTL=SESSION_TTL_SECONDS)
     answer = await node.call(node.lease_grant, request.SerializeToString(), request)
     return LeaseGrantResponse.FromString(answer).ID
 
 
 def first_created(name: bytes) -> RangeRequest:
-    """Ask for the owner of a name: the key created first."""
+    """Return the request that reads the owner of a name: the key with the lowest create revision."""
     prefix = name + b"/"
     return RangeRequest(
         key=prefix,
@@ -120,12 +121,12 @@ def first_created(name: bytes) -> RangeRequest:
 
 
 def created_at(key: bytes, revision: int) -> Compare:
-    """Compare a key's creation revision; 0 is a key that does not exist."""
+    """Return a comparison of a key's create revision; 0 means that the key does not exist."""
     return Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=revision)
 
 
 async def withdraw(node: NodeService, key: bytes, revision: int) -> TxnResponse:
-    """Delete a contender's key, if it is still the one created at ``revision``."""
+    """Delete a contender's key if its create revision is still ``revision``."""
     return await run_txn(
         node,
         TxnRequest(
@@ -136,13 +137,13 @@ async def withdraw(node: NodeService, key: bytes, revision: int) -> TxnResponse:
 
 
 async def give_up(node: NodeService, key: bytes, revision: int, session: int) -> None:
-    """Leave nothing of a contender that did not get what it waited for.
+    """Clean up after a contender that failed or was cancelled.
 
     Args:
         node: the facade.
-        key: its key.
-        revision: the key's creation revision, 0 if it was not put.
-        session: the lease granted for this contender alone, 0 if it brought its own.
+        key: the contender's key.
+        revision: the key's create revision, or 0 if it was not put.
+        session: the lease granted for this contender, or 0 if it supplied its own.
     """
     try:
         if session:
@@ -151,12 +152,12 @@ async def give_up(node: NodeService, key: bytes, revision: int, session: int) ->
         elif revision:
             await withdraw(node, key, revision)
     except KvError as error:
-        # Nobody is left to tell; the lease takes the key with it when it ends.
+        # There is no caller to report this to. The key is deleted when its lease expires.
         log.info("could not withdraw %r: %s", key, error.message)
 
 
 async def wait_turn(node: NodeService, name: bytes, revision: int) -> None:
-    """Wait until no contender for ``name`` is left that was created before ``revision``."""
+    """Wait until all contenders for ``name`` created before ``revision`` are gone."""
     prefix = name + b"/"
     before = RangeRequest(
         key=prefix,
@@ -177,7 +178,7 @@ async def wait_turn(node: NodeService, name: bytes, revision: int) -> None:
 
 
 class Events:
-    """The events of one watcher, to be awaited; at most :data:`EVENT_BATCHES_MAX` deliveries are held."""
+    """An awaitable queue of one watcher's events, bounded by :data:`EVENT_BATCHES_MAX` batches."""
 
     def __init__(self, node: NodeService) -> None:
         self._batches: deque[tuple[int, list[bytes]]] = deque()
@@ -197,10 +198,10 @@ class Events:
         self._stream.watch(key, range_end, start_revision, filters=filters)
 
     async def next(self) -> tuple[int, list[Event]] | None:
-        """Wait for events.
+        """Wait for the next batch of events.
 
         Returns:
-            The revision they were delivered at, and the events; None when compaction overtook the watcher.
+            The revision of the batch and its events, or None if the watcher was cancelled by a compaction.
         """
         while not self._batches:
             if self._cancelled:
@@ -214,7 +215,7 @@ class Events:
         return revision, list(WatchResponse.FromString(b"".join(events)).events)
 
     def deliver(self, watch_ids: Sequence[int], revision: int, events: list[bytes]) -> bool:
-        """Take events; False when the reader is too far behind."""
+        """Queue events; return False if the queue is full."""
         if len(self._batches) >= EVENT_BATCHES_MAX:
             self._full = True
             return False
@@ -223,9 +224,9 @@ class Events:
         return True
 
     def cancelled(self, watch_id: int, compact_revision: int, reason: str) -> None:
-        """Take note that the watcher has ended."""
+        """Record that the watcher was cancelled."""
         self._cancelled = True
         self._arrived.set()
 
     def progress(self, watch_id: int, revision: int) -> None:
-        """Nobody asks for it."""
+        """Do nothing: progress notifications are never requested."""

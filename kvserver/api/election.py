@@ -1,6 +1,6 @@
-"""The Election service: one leader at a time below a name, held by a lease.
+"""The Election service: at most one leader per name, backed by a lease.
 
-The leader's key carries its proclamation as value; its creation revision is the leader's proof and fencing token.
+The value of the leader's key is its proclamation. The key's create revision proves leadership and is the fencing token.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ def _no_leader() -> KvError:
 
 
 async def campaign(node: NodeService, request: CampaignRequest) -> CampaignResponse:
-    """Wait to become the leader; a caller whose key exists already keeps its place and renews its value.
+    """Wait to become the leader. A caller whose key already exists keeps its position and updates its value.
 
     Raises:
         LeaseNotFoundError: the caller's lease does not exist.
-        KvError: UNKNOWN "election: session is expired": the key is gone, its lease ended while the caller waited.
-        asyncio.CancelledError: as given to the task; the caller's key has been removed.
+        KvError: UNKNOWN "election: session is expired" if the lease expired while the caller waited.
+        asyncio.CancelledError: the task was cancelled; the caller's key has been deleted.
     """
     lease_id = request.lease or await grant_session(node)
     key = contender_key(request.name, lease_id)
@@ -85,7 +85,7 @@ async def campaign(node: NodeService, request: CampaignRequest) -> CampaignRespo
             if mine.value != request.value:
                 await _put_value(node, key, revision, lease_id, request.value)
         await wait_turn(node, request.name, revision)
-        # The lease may have ended meanwhile: a leader without its key is none.
+        # The lease may have expired during the wait, which deletes the key.
         found = await get_range(node, RangeRequest(key=key))
         if not found.kvs or found.kvs[0].create_revision != revision:
             raise KvError("election: session is expired", Code.UNKNOWN)
@@ -113,10 +113,10 @@ async def _put_value(node: NodeService, key: bytes, revision: int, lease_id: int
 
 
 async def proclaim(node: NodeService, request: ProclaimRequest) -> ProclaimResponse:
-    """Change the leader's value.
+    """Update the leader's value.
 
     Raises:
-        KvError: UNKNOWN "election: not leader", or that the leader field is missing.
+        KvError: UNKNOWN if the caller is not the leader, or the leader field is missing.
     """
     if not request.HasField("leader"):
         raise _missing_leader_key()
@@ -126,10 +126,10 @@ async def proclaim(node: NodeService, request: ProclaimRequest) -> ProclaimRespo
 
 
 async def resign(node: NodeService, request: ResignRequest) -> ResignResponse:
-    """Give leadership up; nothing happens if it has passed on already.
+    """Give up leadership. Does nothing if the caller is no longer the leader.
 
     Raises:
-        KvError: UNKNOWN: the leader field is missing.
+        KvError: UNKNOWN if the leader field is missing.
     """
     if not request.HasField("leader"):
         raise _missing_leader_key()
@@ -137,7 +137,7 @@ async def resign(node: NodeService, request: ResignRequest) -> ResignResponse:
 
 
 async def leader(node: NodeService, request: LeaderRequest) -> LeaderResponse:
-    """Return the key with which the leader was elected.
+    """Return the current leader's key and value.
 
     Raises:
         KvError: UNKNOWN "election: no leader".
@@ -149,9 +149,9 @@ async def leader(node: NodeService, request: LeaderRequest) -> LeaderResponse:
 
 
 async def observe(node: NodeService, request: LeaderRequest, call: TaskCall) -> None:
-    """Stream the leader's values: the current one, each change of it, then the next leader's, until the caller goes.
+    """Stream the leader's current value and every update, across leader changes, until the caller disconnects.
 
-    Values that changed while compaction overtook the stream are left out; the newest is always sent.
+    Values that are compacted before they are sent are skipped. The latest value is always sent.
     """
     while True:
         answer = await get_range(node, first_created(request.name))
@@ -181,7 +181,7 @@ async def observe(node: NodeService, request: LeaderRequest, call: TaskCall) -> 
 
 
 async def _first_put(node: NodeService, prefix: bytes, revision: int) -> KeyValue | None:
-    """Wait for the first put below ``prefix`` from ``revision`` on; None when compaction overtook the wait."""
+    """Wait for the first put under ``prefix`` at or after ``revision``; return None if that was compacted."""
     async with Events(node) as events:
         events.watch(prefix, prefix_end(prefix), revision)
         while (batch := await events.next()) is not None:

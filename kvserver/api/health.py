@@ -1,4 +1,4 @@
-"""The standard gRPC health service: this server serves; services by name are not told apart."""
+"""The standard gRPC health service. It reports on the whole server, not on individual services."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PREFIX = b"/grpc.health.v1.Health/"
 
 
 def check(request: HealthCheckRequest, done: Done) -> None:
-    """Answer SERVING for the server as a whole, which is the empty service."""
+    """Respond SERVING for the empty service name, which means the whole server."""
     if request.service:
         done(KvError("unknown service", Code.NOT_FOUND))
     else:
@@ -24,7 +24,7 @@ def check(request: HealthCheckRequest, done: Done) -> None:
 
 
 class HealthWatch(StreamCall):
-    """A stream of one service's status: what it is now; it does not change before the server stops."""
+    """A health watch stream. It sends the status once, because the status is constant until the server stops."""
 
     __slots__ = ()
 

@@ -1,9 +1,9 @@
-"""Tokens that say themselves who their user is: JSON Web Tokens (RFC 7519), as ``--auth-token=jwt,...`` has them.
+"""JSON Web Tokens (RFC 7519) for ``--auth-token=jwt,...``.
 
-A token names the user and the auth revision at which it was made, and ends with that revision: after any change of a
-user or a role its owner logs in again, as with etcd. In return no member has to know it.
+A token contains the user name and the auth revision at which it was issued. As in etcd, it is valid only at that
+revision, so clients log in again after any change to a user or role. In return, members store no tokens.
 
-Only tokens of the configured algorithm count, verified by a key of that algorithm's kind, and only those that expire.
+A token is accepted only if it uses the configured algorithm, verifies with a key of the matching type, and expires.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ METHODS = {
     "ES512": "secp521r1",
     "EdDSA": "ed25519",
 }
-"""The signing methods, and the kind of key that each needs."""
+"""The key type required by each signing method."""
 
 TTL_SECONDS = 300.0
-"""How long a token lives unless ``ttl`` says otherwise, as with etcd."""
+"""The default token lifetime, as in etcd; the ``ttl`` option overrides it."""
 
 
 class VerifyOnlyError(KvError):
-    """This member has only a public key: tokens come from elsewhere."""
+    """This member has only a public key, so it cannot issue tokens."""
 
     code = Code.UNKNOWN
     message = "auth: token signing attempted with verify-only key"
 
 
 class SignedTokens:
-    """Reads and makes tokens.
+    """Issues and verifies JWTs.
 
     Args:
         method: the signing method.
-        signing_key: the key to sign with; None for a member that only verifies.
-        verifying_key: the key to verify with.
-        ttl_seconds: how long a token lives.
+        signing_key: the signing key, or None if this member only verifies.
+        verifying_key: the verification key.
+        ttl_seconds: the token lifetime.
     """
 
     def __init__(self, method: str, signing_key: Any, verifying_key: Any, ttl_seconds: float) -> None:
@@ -56,10 +56,10 @@ class SignedTokens:
 
     @classmethod
     def configured(cls, text: str) -> SignedTokens | None:
-        """Return what ``--auth-token`` asks for; None for simple tokens.
+        """Parse ``--auth-token``; return None for simple tokens.
 
         Raises:
-            StartupError: an option or a key file cannot be used; says which and why.
+            StartupError: an option or key file is invalid; the message names it and gives the reason.
         """
         kind, *words = text.split(",")
         if kind != "jwt":
@@ -68,23 +68,23 @@ class SignedTokens:
         unknown = options.keys() - {"sign-method", "pub-key", "priv-key", "ttl"}
         if unknown or len(options) != len(words):
             wrong = ", ".join(sorted(unknown)) or "an option is given twice"
-            raise _refusal(f"{wrong}; it takes sign-method=, pub-key=, priv-key= and ttl=, each once")
+            raise _refusal(f"{wrong}; the options are sign-method=, pub-key=, priv-key= and ttl=, each at most once")
         method = options.get("sign-method", "")
         if method not in METHODS:
-            raise _refusal(f"sign-method={method} is none of {', '.join(METHODS)}")
+            raise _refusal(f"sign-method={method} is not one of {', '.join(METHODS)}")
         try:
             ttl_seconds = parse_duration(options["ttl"]) if options.get("ttl") else TTL_SECONDS
         except ValueError as error:
             raise _refusal(f"ttl={options['ttl']}: {error}") from None
         if ttl_seconds < 1:
-            raise _refusal(f"ttl={options['ttl']}: a token has to live for a second at least")
+            raise _refusal(f"ttl={options['ttl']}: must be at least one second")
         private, public = _read(options, "priv-key"), _read(options, "pub-key")
         signing, verifying = _keys(METHODS[method], private, public)
         return cls(method, signing, verifying, ttl_seconds)
 
     def read(self, token: bytes) -> tuple[Identity, float] | None:
-        """Return the user with the auth revision at which a token was made, and for how many seconds it counts."""
-        import jwt  # here: a member with simple tokens never needs it
+        """Verify a token; return its identity and remaining lifetime in seconds, or None if it is invalid."""
+        import jwt  # imported lazily: simple tokens do not need it
 
         try:
             claims = jwt.decode(
@@ -98,10 +98,10 @@ class SignedTokens:
         return Identity(user, int(revision)), float(claims["exp"]) - time.time()
 
     def sign(self, user: str, revision: int) -> str:
-        """Make a token.
+        """Issue a token.
 
         Raises:
-            VerifyOnlyError: there is no key to sign with.
+            VerifyOnlyError: there is no signing key.
         """
         import jwt
 
@@ -127,16 +127,18 @@ def _read(options: Mapping[str, str], name: str) -> bytes:
 
 
 def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
-    """Return the keys to sign and to verify with.
+    """Return the signing key and the verification key.
 
     Raises:
-        StartupError: there is none, or one is of another kind, or they do not belong together.
+        StartupError: a key is missing or of the wrong type, or the keys do not match.
     """
     if kind == "hmac":
         if not private:
             raise _refusal("this sign-method needs priv-key=, a file with the secret")
         if b"-----BEGIN" in private:
-            raise _refusal("priv-key: this sign-method takes a secret, and the file holds a key or a certificate")
+            raise _refusal(
+                "priv-key: this sign-method needs a shared secret, but the file contains a key or a certificate"
+            )
         return private, private
     from cryptography.hazmat.primitives import serialization
     from cryptography.x509 import load_pem_x509_certificate
@@ -154,14 +156,14 @@ def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
                 else serialization.load_pem_public_key(public)
             )
             if verifying is not None and given != verifying:
-                raise _refusal("priv-key and pub-key do not belong together")
+                raise _refusal("priv-key and pub-key do not match")
             verifying = given
     except (TypeError, ValueError) as error:
-        raise _refusal(f"a key cannot be read: {error}") from error
+        raise _refusal(f"cannot parse a key: {error}") from error
     if verifying is None:
-        raise _refusal("give priv-key= to make tokens, or pub-key= to accept those that are made elsewhere")
+        raise _refusal("set priv-key= to issue tokens, or pub-key= to accept tokens issued elsewhere")
     if _kind_of(verifying) != kind:
-        raise _refusal(f"this sign-method needs a key of the kind {kind}, not {_kind_of(verifying)}")
+        raise _refusal(f"this sign-method needs a key of type {kind}, not {_kind_of(verifying)}")
     return signing, verifying
 
 

@@ -41,7 +41,7 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
 
 
 async def _range_stream(node: NodeService, message: bytes, call: TaskCall) -> None:
-    """Stream a range to a client, no faster than the client reads."""
+    """Stream a range to a client, with backpressure."""
     request = RangeRequest.FromString(message)
     check_range(request)
     options = options_of(request)
@@ -55,12 +55,12 @@ async def _range_stream(node: NodeService, message: bytes, call: TaskCall) -> No
 
 
 def _range_call(node: NodeService) -> UnaryHandler:
-    """Make the handler of Range, which answers the plain read of one key without parsing the request.
+    """Build the Range handler, with a fast path that serves a plain single-key read without parsing the request.
 
-    Such a request is the tag of ``key``, its length, and the key. Hot: one call a client read (benchmark ``range``).
+    Such a request is the tag of ``key``, a length and the key. Hot: called once per client read (benchmark ``range``).
     """
     general = read_call(node, "Range", RangeRequest.FromString, check_range, node.range)
-    plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)  # nothing can be wrong with it
+    plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)  # always valid
     get, get_as_user, times = node.get, node.get_as_user, node.times
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
@@ -84,7 +84,7 @@ def _range_call(node: NodeService) -> UnaryHandler:
 
 
 def _txn_call(node: NodeService) -> UnaryHandler:
-    """Make the handler of Txn, which takes a large txn apart and checks it on a thread: that would hold the loop."""
+    """Build the Txn handler. Large txns are parsed and validated on a thread, so that they do not block the loop."""
     threads: list[ThreadPoolExecutor] = []
 
     def parse(message: bytes) -> Txn:
@@ -100,7 +100,7 @@ def _txn_call(node: NodeService) -> UnaryHandler:
         try:
             return size > TXN_BYTES_COUNTED_MAX or is_long(TxnRequest.FromString(message), size)
         except DecodeError:
-            return False  # the general way tells the client
+            return False  # the general path reports the error
 
     general = write_call(node, "Txn", parse, check_txn, node.txn)
 
@@ -113,7 +113,7 @@ def _txn_call(node: NodeService) -> UnaryHandler:
             write_call(node, "Txn", lambda _: parsed.result(), unchecked, node.txn)(conn, stream_id, head, message)
 
         if not threads:
-            threads.append(ThreadPoolExecutor(1, "txns"))  # with more, the loop would wait for each of them in turn
+            threads.append(ThreadPoolExecutor(1, "txns"))  # more threads would each make the loop wait
         asyncio.get_running_loop().run_in_executor(threads[0], parse_and_check, message).add_done_callback(go_on)
 
     return handle

@@ -27,19 +27,19 @@ PREFIX = b"/etcdserverpb.Lease/"
 _parse_keepalive = LeaseKeepAliveRequest.FromString
 
 _ID_BYTES_MAX = 11
-"""The longest request that has nothing but an id."""
+"""The maximum size of a request that contains only an id."""
 
 
 @lru_cache(LEASE_RENEWALS_CACHED)
 def _lease_id(message: bytes) -> int:
-    """Return the id in a short LeaseKeepAliveRequest; a client sends the same bytes over and over."""
+    """Return the id in a short LeaseKeepAliveRequest. Cached, because clients resend the same bytes."""
     return _parse_keepalive(message).ID
 
 
 class KeepAliveCall(StreamCall):
-    """A stream of renewals: one response per request, in order for each lease; a lease that is gone gets TTL 0.
+    """A keepalive stream: one response per request, in order for each lease. An unknown lease gets TTL 0.
 
-    Hot: one call a renewal (benchmark ``lease keepalives``).
+    Hot: called once per renewal (benchmark ``lease keepalives``).
     """
 
     __slots__ = ("_half_closed", "_node", "_outstanding", "_renew")
@@ -72,7 +72,7 @@ class KeepAliveCall(StreamCall):
             self.stream.finish()
 
     def judge(self, request: object, check: Callable[[object], None]) -> None:
-        """Go on: each renewal is judged by itself."""
+        """Keep the stream open: each renewal is authorized separately."""
 
     def _answer(self, result: Result) -> None:
         self._outstanding -= 1

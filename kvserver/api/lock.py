@@ -1,7 +1,7 @@
-"""The Lock service: a lock held by a lease, for clients that have no lock of their own.
+"""The Lock service: a lease-backed lock for clients that do not implement their own.
 
-A lock's key is its proof: it exists for as long as the caller owns the lock, so a txn can compare its creation
-revision. A caller that goes away while it waits, or whose deadline passes, leaves no key behind.
+The lock key exists as long as the caller holds the lock, so a txn can check ownership by comparing its create revision.
+If a waiting caller disconnects or times out, its key is deleted.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ PREFIX = b"/v3lockpb.Lock/"
 
 
 async def lock(node: NodeService, request: LockRequest) -> LockResponse:
-    """Acquire a lock; waits until it is free.
+    """Acquire a lock, waiting until it is free.
 
     Raises:
         LeaseNotFoundError: the caller's lease does not exist.
-        KvError: UNKNOWN "mutex: session is expired": the key is gone, its lease ended while the caller waited.
-        asyncio.CancelledError: as given to the task; the caller's key has been removed.
+        KvError: UNKNOWN "mutex: session is expired" if the lease expired while the caller waited.
+        asyncio.CancelledError: the task was cancelled; the caller's key has been deleted.
     """
     lease_id = request.lease or await grant_session(node)
     key = contender_key(request.name, lease_id)
@@ -71,7 +71,7 @@ async def lock(node: NodeService, request: LockRequest) -> LockResponse:
         header: ResponseHeader = entered.header
         if owners and owners[0].create_revision != revision:
             await wait_turn(node, request.name, revision)
-            # The lease may have ended meanwhile: a lock without its key is no lock.
+            # The lease may have expired during the wait, which deletes the key.
             mine = await get_range(node, RangeRequest(key=key))
             if not mine.kvs or mine.kvs[0].create_revision != revision:
                 raise KvError("mutex: session is expired", Code.UNKNOWN)
@@ -84,10 +84,10 @@ async def lock(node: NodeService, request: LockRequest) -> LockResponse:
 
 
 async def unlock(node: NodeService, request: UnlockRequest) -> UnlockResponse:
-    """Release a lock: delete its key.
+    """Release a lock by deleting its key.
 
     Raises:
-        EmptyKeyError: no key.
+        EmptyKeyError: the key is empty.
     """
     if not request.key:
         raise errors.EmptyKeyError

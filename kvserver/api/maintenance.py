@@ -30,7 +30,7 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
     """Return the service's methods by path."""
 
     def defragment(request: DefragmentRequest, done: Done) -> None:
-        # The answer has no header, as etcd's.
+        # As in etcd, the response has no header.
         node.defragment(request, lambda result: done(b"" if isinstance(result, bytes) else result))
 
     return {
@@ -54,7 +54,7 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
 
 
 async def _snapshot(node: NodeService, message: bytes, call: TaskCall) -> None:
-    """Stream the member's state as a database file, no faster than the client reads."""
+    """Stream the member's state as a database file, with backpressure."""
     SnapshotRequest.FromString(message)
     async with aclosing(node.snapshot()) as pieces:
         async for piece, left_bytes in pieces:

@@ -1,4 +1,4 @@
-"""All methods of all services, by path: what the gRPC server is made with."""
+"""The gRPC server's routing table: the methods of all services, by path."""
 
 from __future__ import annotations
 
@@ -8,11 +8,7 @@ from kvserver.wire.server import StreamMethod, UnaryMethod
 
 
 def build_methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
-    """Return the methods of every service over one node.
-
-    Args:
-        node: the facade of the member that serves them.
-    """
+    """Return the methods of all services, bound to a node's facade."""
     return {
         **kv.methods(node),
         **watch.methods(node),

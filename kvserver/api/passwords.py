@@ -1,10 +1,10 @@
-"""Passwords: hashed and compared by bcrypt, on threads of their own, since one takes some 70 ms.
+"""Password hashing and verification with bcrypt. A hash takes about 70 ms, so it runs on a dedicated thread pool.
 
-Two threads, so that guessing takes its time and leaves the processor to others. Who waits is limited; beyond that a
-login is refused until others are done.
+The pool has two threads, which limits both the rate of brute-force attempts and their CPU use. Its queue is bounded,
+and logins are rejected while it is full.
 
-A password that was right lately is known by a digest with a key that exists in this process only. So a crowd that logs
-in at once with one user's password costs one comparison, and is not slowed down by somebody who guesses.
+Recently verified passwords are cached as HMACs under a per-process key. A burst of logins with the same password
+therefore costs one bcrypt run, and is not slowed down by a brute-force attack.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from kvserver import errors, limits
 from kvserver.errors import KvError
 
 PASSWORD_BYTES_MAX = 72
-"""What bcrypt looks at."""
+"""bcrypt's input limit."""
 
 Result = TypeVar("Result")
 
 
 class Guesses:
-    """Slows down who guesses: after a few wrong passwords for a user, a client's next ones have to wait their turn.
+    """Throttles logins per client and user after a few wrong passwords.
 
-    The wait doubles up to :data:`limits.PASSWORD_PAUSE_MAX_SECONDS`, however many connections the client has. Other
-    clients of the same user do not wait.
+    The delay doubles up to :data:`limits.PASSWORD_PAUSE_MAX_SECONDS`, regardless of how many connections the client
+    opens. Other clients of the same user are not delayed.
     """
 
     def __init__(self) -> None:
         self._wrong: dict[tuple[str, str], tuple[int, float]] = {}
-        """By client and user: wrong passwords in a row, and when the next may be looked at."""
+        """By client and user: the number of consecutive failures, and the time of the next allowed attempt."""
 
     def wait(self, client: str, user: str, now: float) -> float:
-        """Return for how many seconds the next password has to wait.
+        """Return the delay in seconds before the next attempt.
 
         Raises:
-            TooManyRequestsError: others wait already.
+            TooManyRequestsError: other attempts are already queued.
         """
         wrong, free_at = self._wrong.get((client, user), (0, now))
         pause = _pause_after(wrong)
@@ -52,7 +52,7 @@ class Guesses:
         return turn - now
 
     def told(self, client: str, user: str, right: bool, now: float) -> None:
-        """Take note of how a password was."""
+        """Record the outcome of an attempt."""
         wrong, free_at = self._wrong.pop((client, user), (0, now))
         if right:
             return
@@ -67,10 +67,10 @@ def _pause_after(wrong: int) -> float:
 
 
 class Passwords:
-    """Hashes and compares passwords.
+    """Hashes and verifies passwords.
 
     Args:
-        cost: bcrypt's cost, the binary logarithm of its rounds, 4 to 31.
+        cost: the bcrypt cost (log2 of the rounds), from 4 to 31.
     """
 
     def __init__(self, cost: int) -> None:
@@ -79,7 +79,7 @@ class Passwords:
         self._waiting = 0
         self._key = os.urandom(32)
         self._right: dict[str, bytes] = {}
-        """By hash: the digest of the password that was right."""
+        """The HMAC of the verified password, by bcrypt hash."""
         self._nobodys = ""
         self._guesses = Guesses()
 
@@ -87,7 +87,7 @@ class Passwords:
         """Return a password's hash.
 
         Raises:
-            KvError: it is longer than bcrypt can take, in etcd's words.
+            KvError: the password is too long for bcrypt; the message is etcd's.
         """
         data = password.encode()
         if len(data) > PASSWORD_BYTES_MAX:
@@ -95,18 +95,18 @@ class Passwords:
         return await self._run(data, "")
 
     async def matches(self, password: str, hashed: str, *, user: str, client: str) -> bool:
-        """Return whether a password is the one of a hash.
+        """Return whether a password matches a hash.
 
-        An empty hash is nobody's: the answer is False, and takes as long.
+        An empty hash never matches, but takes the same time to check.
 
         Args:
-            password: the password.
-            hashed: the hash.
-            user: who logs in.
-            client: the address of who asks.
+            password: the password to verify.
+            hashed: the stored hash.
+            user: the user name.
+            client: the client's address.
 
         Raises:
-            TooManyRequestsError: too many wait, or this client guesses.
+            TooManyRequestsError: the queue is full, or this client is throttled.
         """
         data = password.encode()[:PASSWORD_BYTES_MAX]
         digest = hmac.digest(self._key, data, "sha256")
@@ -127,7 +127,7 @@ class Passwords:
         return right
 
     async def _run(self, password: bytes, salt: str) -> str:
-        """Hash on a thread, with the salt of another hash or a new one."""
+        """Hash a password on the thread pool, with the salt of an existing hash or a new salt."""
         if self._waiting >= limits.PASSWORDS_WAITING_MAX:
             raise errors.TooManyRequestsError
         if self._threads is None:
@@ -140,7 +140,7 @@ class Passwords:
 
 
 def _hash(password: bytes, salt: str, cost: int) -> str:
-    import bcrypt  # here: a member without users never needs it
+    import bcrypt  # imported lazily: only needed once there are users
 
     hashed: bytes = bcrypt.hashpw(password, salt.encode() or bcrypt.gensalt(cost))
     return hashed.decode()

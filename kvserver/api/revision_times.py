@@ -1,4 +1,4 @@
-"""The Times service, which etcd does not have: when revisions were written."""
+"""The Times service, a kvserver extension that maps revisions to wall-clock times."""
 
 from __future__ import annotations
 

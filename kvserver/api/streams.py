@@ -1,4 +1,4 @@
-"""Streaming calls: what their handlers have in common."""
+"""Base classes and checks shared by the handlers of streaming calls."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from kvserver.node.authorization import Caller, EnabledMeanwhileError, Users
 from kvserver.wire.server import ServerStream, StreamFactory
 
 _tasks: set[asyncio.Task[None]] = set()
-"""Running calls: the event loop holds tasks only weakly."""
+"""Strong references to running calls: the event loop references tasks only weakly."""
 
 
 class StreamCall:
-    """The base of streaming calls; subclasses override the events that concern them.
+    """Base class of streaming calls. Subclasses override the event handlers they need.
 
-    ``stream.closed`` is true from the call's end on, whoever ended it.
+    ``stream.closed`` is true once either side has ended the call.
     """
 
     __slots__ = ("stream",)
@@ -39,31 +39,31 @@ class StreamCall:
         self.stream = stream
 
     def on_message(self, message: bytes, /) -> None:
-        """Take a message."""
+        """Handle a request message."""
 
     def on_half_close(self) -> None:
-        """Learn that the client will send no more."""
+        """Called when the client has finished sending."""
 
     def on_closed(self) -> None:
-        """Learn that the client is gone."""
+        """Called when the client has disconnected."""
 
     def on_drained(self) -> None:
-        """Learn that what was queued has left."""
+        """Called when the send buffer has drained."""
 
     def end(self, error: KvError) -> None:
-        """End the call from this side."""
+        """End the call with an error."""
         self.stream.finish(error.code, error.message)
 
     def refuse(self, error: KvError) -> None:
-        """Answer a message that its sender may not send; it is not given to :meth:`on_message`."""
+        """Reject an unauthorized message, which is not passed to :meth:`on_message`."""
         self.end(error)
 
     def judge(self, request: object, check: Callable[[object], None]) -> None:
-        """End the call, or what is not permitted any more of it, after users or roles have changed.
+        """Recheck permissions after users or roles have changed, and end whatever is no longer permitted.
 
         Args:
-            request: the last message that was permitted.
-            check: raises a :class:`KvError` for a request that is not permitted.
+            request: the last authorized message.
+            check: raises :class:`KvError` if a request is not permitted.
         """
         try:
             check(request)
@@ -72,7 +72,7 @@ class StreamCall:
 
 
 class RefusedStream(StreamCall):
-    """A call that was ended when it began; ignores what still comes."""
+    """A call that was rejected at the start. Further messages are ignored."""
 
     __slots__ = ()
 
@@ -82,9 +82,9 @@ class RefusedStream(StreamCall):
 
 
 class LeaderBound:
-    """The open calls of one method that asked for a leader (``hasleader``): they end when there is none for long.
+    """The open calls of one method that require a leader (``hasleader``). They fail after a long time without one.
 
-    So a client that is connected to a member cut off from the others learns it, and goes on elsewhere.
+    This lets a client of a partitioned member detect the partition and fail over.
     """
 
     def __init__(self, node: Leadership) -> None:
@@ -93,7 +93,7 @@ class LeaderBound:
         node.on_leaderless(self._end_all)
 
     def add(self, call: StreamCall) -> None:
-        """Note a call; those that ended are forgotten whenever their number may have doubled."""
+        """Track a call. Closed calls are pruned each time the list has doubled."""
         if len(self._calls) > 2 * self._looked_through + 16:
             self._calls = [known for known in self._calls if not known.stream.closed]
             self._looked_through = len(self._calls)
@@ -107,7 +107,7 @@ class LeaderBound:
 
 
 class NobodysCall:
-    """A call that began while authentication was disabled; it ends when that changes."""
+    """A call that started while authentication was disabled. It ends when authentication is enabled."""
 
     __slots__ = ("_call", "_users")
 
@@ -117,17 +117,17 @@ class NobodysCall:
 
     @property
     def is_open(self) -> bool:
-        """Whether the call goes on."""
+        """Whether the call is still open."""
         return not self._call.stream.closed
 
     def judge(self) -> None:
-        """End the call if users need permissions by now."""
+        """End the call if authentication is now enabled."""
         if self._users.enabled:
             self._call.end(EnabledMeanwhileError())
 
 
 class JudgedCall(StreamCall):
-    """A call that begins while authentication is enabled: each message is judged before ``call`` gets it, in order."""
+    """Wraps a call that starts with authentication enabled: authorizes each message, in order, before delivery."""
 
     __slots__ = ("_call", "_caller", "_held", "_judging", "_policy", "_request", "_users")
 
@@ -138,18 +138,18 @@ class JudgedCall(StreamCall):
         self._policy = POLICIES.get(call.stream.head.path)
         self._judging = False
         self._held: deque[bytes | None] = deque()
-        """What came while a message was being judged; None: the client will send no more."""
+        """Messages received while another was being authorized. None marks the half-close."""
         self._caller: Caller | None = None
         self._request: object = None
         users.keep(self)
 
     @property
     def is_open(self) -> bool:
-        """Whether the call goes on."""
+        """Whether the call is still open."""
         return not self.stream.closed
 
     def judge(self, request: object = None, check: Callable[[object], None] | None = None) -> None:
-        """Judge what was permitted again."""
+        """Recheck the last authorized request."""
         if self._request is not None:
             self._call.judge(self._request, partial(self._users.check, self.stream.head.path, self._caller))
 
@@ -182,7 +182,7 @@ class JudgedCall(StreamCall):
         try:
             request = policy.parse(message)
         except DecodeError:
-            self._call.on_message(message)  # which tells the client, and does nothing else
+            self._call.on_message(message)  # only reports the decode error to the client
             return
 
         def proceed(caller: Caller | None) -> None:
@@ -206,12 +206,12 @@ class JudgedCall(StreamCall):
 def checked(
     node: Leadership, factory: Callable[[ServerStream], StreamCall], *, for_learners: bool = False
 ) -> StreamFactory:
-    """Make a factory that checks a call's metadata before ``factory`` begins it.
+    """Wrap a stream factory with the metadata, learner and authorization checks.
 
     Args:
         node: the facade.
-        factory: makes the call.
-        for_learners: whether a learner serves it too.
+        factory: creates the call.
+        for_learners: whether learners also serve the method.
     """
     bound = LeaderBound(node)
 
@@ -234,10 +234,10 @@ def checked(
 
 
 class TaskCall(StreamCall):
-    """A call that waits for things: one request, then a coroutine that answers or streams.
+    """A call with one request, handled by a coroutine that returns or streams the response.
 
-    The coroutine runs as a task, which is cancelled when the client goes away or the call's deadline passes; it cleans
-    up behind itself in ``except asyncio.CancelledError`` or ``finally``. What it returns is the (last) answer.
+    The task is cancelled when the client disconnects or the deadline passes, so the coroutine must clean up in ``except
+    asyncio.CancelledError`` or ``finally``. Its return value is the final response.
     """
 
     __slots__ = ("_method", "_name", "_task", "drained")
@@ -250,7 +250,7 @@ class TaskCall(StreamCall):
         self._method = method
         self._task: asyncio.Task[None] | None = None
         self.drained = asyncio.Event()
-        """Set whenever the stream's queue has drained; for coroutines that wait before they send more."""
+        """Set whenever the send buffer drains; coroutines wait on it for backpressure."""
 
     def on_message(self, message: bytes, /) -> None:
         if self._task is not None:
@@ -277,7 +277,7 @@ class TaskCall(StreamCall):
         self.on_closed()
 
     async def send(self, message: bytes) -> None:
-        """Send a message of a stream; waits while the client does not read."""
+        """Send a message, and wait while the send buffer is above the high-water mark."""
         stream = self.stream
         stream.send(message)
         if stream.buffered_bytes > stream.conn.limits.high_water_bytes:

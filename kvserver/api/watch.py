@@ -1,20 +1,19 @@
-"""The Watch service: one bidirectional stream carries any number of watchers.
+"""The Watch service: one bidirectional stream multiplexes any number of watchers.
 
-A request creates a watcher, cancels one, or asks for progress; answers go out in the order of the requests.
-The store's watchable side delivers events as serialized bytes, whole revisions only; here they become
-``WatchResponse`` messages, put together from bytes that all watchers of a revision share::
+A request creates a watcher, cancels one, or asks for progress. Responses are sent in request order.
+The watchable store delivers serialized events, always as whole revisions. This module assembles them into
+``WatchResponse`` messages from bytes that all watchers of a revision share::
 
     [prefix] header  watch_id  events        shared: header + events, by the identity of the list of events
              0x0a..  0x10..    0x5a.. 0x5a..
 
-Back-pressure: a stream that has more than the high-water mark queued takes no more events (``deliver`` returns False)
-until its queue has drained; control answers still go out, their number is the client's own doing and bounded by the
-connection.
+Backpressure: a stream whose send buffer is above the high-water mark accepts no events (``deliver`` returns False)
+until the buffer drains. Control responses are still sent: the client causes them, and the connection bounds them.
 
-Fragments: a watcher that asked for them gets a response that would exceed the largest request in parts, all but the
-last with ``fragment`` set; others get it whole.
+Fragments: if a watcher enables them, a response above the maximum request size is split, and all parts but the last
+have ``fragment`` set. Other watchers get the response whole.
 
-Large responses are not copied for each watcher: they all have the same bytes in their queues.
+Large responses are not copied per watcher: all send buffers reference the same bytes.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ _parse = WatchRequest.FromString
 
 
 COPIED_BYTES_MAX = 16 * 1024
-"""Answers up to this size are copied to one piece: they fit one frame of HTTP/2."""
+"""Responses up to this size are joined into one buffer, because they fit in one HTTP/2 frame."""
 
 
 class SharedEvents:
-    """The bytes that the answers to all watchers of one list of events have in common; one a server.
+    """A per-server cache of the response bytes shared by all watchers of one list of events.
 
-    The list is kept, so its identity cannot be taken by another one.
+    It keeps a reference to the list, so that the list's identity cannot be reused.
     """
 
     __slots__ = ("events", "header", "joined", "parts", "revision", "size")
@@ -57,19 +56,19 @@ class SharedEvents:
         self.revision = -1
         self.header = b""
         self.joined = b""
-        """The events in one piece; empty if there are very many."""
+        """The events as one buffer; empty if they are too large."""
         self.parts: list[bytes] = []
-        """The events in few pieces."""
+        """The events as a few buffers."""
         self.size = 0
 
     def fill(self, header: bytes, revision: int, events: list[bytes]) -> None:
-        """Remember a list of events delivered at ``revision``."""
+        """Cache a list of events delivered at ``revision``."""
         self.events = events
         self.revision = revision
         self.header = header
         self.size = len(header) + sum(map(len, events))
         self.joined = b"".join(events) if self.size <= limits.ANSWER_PART_BYTES else b""
-        self.parts = [self.joined] if self.joined else events  # the store joins very many to large pieces
+        self.parts = [self.joined] if self.joined else events  # the store already joins very large batches
 
 
 class WatchCall(StreamCall):
@@ -121,13 +120,13 @@ class WatchCall(StreamCall):
         self._end(error.code, error.message)
 
     def refuse(self, error: KvError) -> None:
-        """Answer the creation of a watcher that its sender may not have."""
+        """Reject an unauthorized request to create a watcher."""
         self._control(
             WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=_as_status(error))
         )
 
     def judge(self, request: object, check: Callable[[object], None]) -> None:
-        """End the watchers of what the client may not read any more; etcd goes on delivering."""
+        """Cancel the watchers on keys that the client may no longer read. etcd keeps delivering to them."""
         for watcher in list(self._watches.watchers.values()):
             end = EVERY_KEY if watcher.end is None else watcher.end
             try:
@@ -178,16 +177,16 @@ class WatchCall(StreamCall):
         response.header.CopyFrom(self._node.response_header(revision))
         self.stream.send(response.SerializeToString())
 
-    # -- what the watchers deliver ------------------------------------------------------------------------------------
+    # -- watch sink ---------------------------------------------------------------------------------------------------
 
     def deliver(self, watch_ids: Sequence[int], revision: int, events: list[bytes]) -> bool:
-        """Send events of whole revisions to each of some watchers; False when the client is behind.
+        """Send the events of whole revisions to the given watchers; return False if the send buffer is full.
 
-        Hot: one call a stream and revision (benchmark ``watch fan-out``).
+        Hot: called once per stream and revision (benchmark ``watch fan-out``).
         """
         try:
             return self._send(watch_ids, revision, events)
-        except Exception:  # it costs this stream, and not the member, which is in the middle of a turn
+        except Exception:  # fail only this stream, not the member, which is in the middle of a turn
             fault = internal_error("Watch")
             self._end(fault.code, fault.message)
             return True
@@ -217,7 +216,7 @@ class WatchCall(StreamCall):
         return True
 
     def _send_fragments(self, head: bytes, events: list[bytes]) -> None:
-        """Send events in as many responses as it takes; none is split, every response has one at least."""
+        """Send events as fragments. An event is never split, and each fragment has at least one."""
         bytes_max = self._node.request_bytes_max
         room = bytes_max - len(head) - len(_FRAGMENT)
         if any(len(piece) >= room for piece in events):
@@ -234,22 +233,22 @@ class WatchCall(StreamCall):
             start = end
 
     def cancelled(self, watch_id: int, compact_revision: int, reason: str) -> None:
-        """Tell the client that a watcher was ended: what it needs next was compacted. The header has no revision."""
+        """Notify the client that a watcher was cancelled by a compaction. The header has no revision."""
         self._forget(watch_id)
         self._control(
             WatchResponse(watch_id=watch_id, canceled=True, compact_revision=compact_revision, cancel_reason=reason), 0
         )
 
     def progress(self, watch_id: int, revision: int) -> None:
-        """Tell the client that everything up to ``revision`` was delivered: queued before this answer, that is."""
+        """Notify the client that all events up to ``revision`` were queued before this response."""
         self._control(WatchResponse(watch_id=watch_id), revision)
 
 
 def _taken_apart(piece: bytes) -> Iterator[bytes]:
-    """Yield the single events of a piece.
+    r"""Split a buffer into its serialized events.
 
-    >>> list(_taken_apart(b"\\x5a\\x01a\\x5a\\x02bc"))
-    [b'Z\\x01a', b'Z\\x02bc']
+    >>> list(_taken_apart(b"\x5a\x01a\x5a\x02bc"))
+    [b'Z\x01a', b'Z\x02bc']
     """
     start = 0
     while start < len(piece):
@@ -266,7 +265,7 @@ def _taken_apart(piece: bytes) -> Iterator[bytes]:
 
 
 def _as_status(error: KvError) -> str:
-    """Return an error as Go's gRPC prints it, which is what etcd gives as the reason.
+    """Format an error as grpc-go does, which is what etcd sends as the cancel reason.
 
     >>> from kvserver.errors import PermissionDeniedError
     >>> _as_status(PermissionDeniedError())

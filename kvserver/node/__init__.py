@@ -1,1 +1,1 @@
-"""The node: one member as a pure engine, the asyncio shell that runs it, and the facade that the outside calls."""
+"""One cluster member: the sans-I/O engine, the asyncio shell that runs it, and the facade that the APIs call."""

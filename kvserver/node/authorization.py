@@ -1,13 +1,13 @@
-"""Who asks, and whether they may: what stands between a client's call and the node once authentication is enabled.
+"""Authentication and authorization of client calls.
 
-While it is disabled none of this runs: the services look at ``NodeService.is_restricted`` only.
+None of this runs while authentication is disabled: the services only check ``NodeService.is_restricted``.
 
-A user is known by a token, or by the name in a verified client certificate. The :class:`Caller` then goes with the
-call, in a context variable that tasks inherit, to whatever the call proposes; see ``NodeService`` for that.
+A user is identified by a token, or by the name in a verified client certificate. The :class:`Caller` is stored in a
+context variable, which tasks inherit, and attached to the call's proposals; see ``NodeService``.
 
-A member that lags may not have seen a login or a grant yet. So it refuses nobody before it has caught up with the
-leader once. And it may not have seen that a right was taken back: reads are judged again if users or roles have changed
-by the time of the answer, writes when they are applied, and long calls whenever something changes.
+A lagging member may have missed a login or a grant, so it catches up with the leader once before it rejects a call. It
+may also have missed a revocation. Reads are therefore rechecked if users or roles changed before the response, writes
+are checked when they are applied, and long-lived calls are rechecked on every change.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from kvserver.node.core.transport import Done, Result
 
 
 class Caller:
-    """A user who makes calls, as known at one auth revision.
+    """An authenticated user, as of one auth revision.
 
     Attributes:
-        user: the name.
-        password: the hash of the password by which the user was known; None for a user known by certificate.
-        is_signed: whether the user has a signed token, which ends with the auth revision.
-        who: the user for the checks.
-        prefix: what stands before the kind of the user's proposals.
-        token: the simple token, to note that it is used.
-        until: until when the user need not be looked for again.
+        user: the user name.
+        password: the password hash at authentication; None for a user identified by certificate.
+        is_signed: whether the user has a signed token, which is valid only at its auth revision.
+        who: the identity for permission checks.
+        prefix: the encoded identity, prepended to the user's proposals.
+        token: the simple token, for recording its use.
+        until: when this cache entry expires.
     """
 
     __slots__ = ("is_signed", "password", "prefix", "token", "until", "user", "who")
@@ -63,58 +63,55 @@ class Caller:
 
 
 asking: ContextVar[Caller | None] = ContextVar("asking", default=None)
-"""The user for whom the present task or callback works; None: nobody."""
+"""The user on whose behalf the current task or callback runs; None if anonymous."""
 
 
 class EnabledMeanwhileError(KvError):
-    """Nobody's call was under way when authentication was enabled; the client has to make it again, with a user."""
+    """Authentication was enabled during an anonymous call. The client must retry with credentials."""
 
     code = Code.UNAVAILABLE
     message = "kvserver: authentication was enabled meanwhile, call again"
 
 
 class CallHead(Protocol):
-    """What comes before a request: the head of a gRPC request, or the gateway's."""
+    """The head of a gRPC or gateway request."""
 
     @property
     def path(self) -> bytes:
-        """The RPC."""
+        """The RPC's path."""
 
     @property
     def metadata(self) -> Mapping[bytes, bytes]:
-        """Its metadata."""
+        """The request metadata."""
 
 
 class SignedTokens(Protocol):
-    """Tokens that say themselves who their user is."""
+    """Self-contained signed tokens, such as JWTs."""
 
     def read(self, token: bytes) -> tuple[Identity, float] | None:
-        """Return the user with the auth revision at which the token was made, and for how many seconds it counts.
-
-        None if it does not count.
-        """
+        """Verify a token; return its identity and remaining lifetime in seconds, or None if it is invalid."""
 
     def sign(self, user: str, revision: int) -> str:
-        """Make a token."""
+        """Issue a token."""
 
 
 class LongCall(Protocol):
-    """An open call that has to end when its caller loses the right to it."""
+    """A long-lived call that must end when its caller loses permission."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it goes on."""
+        """Whether the call is still open."""
 
     def judge(self) -> None:
-        """End the call, or what is not permitted any more of it."""
+        """Recheck permissions, and end whatever is no longer permitted."""
 
 
 class Users:
-    """Judges calls by the users and roles of the cluster.
+    """Authorizes calls against the cluster's users and roles.
 
     Args:
-        engine: the member.
-        signed: what tokens are if they are not simple ones.
+        engine: the member's engine.
+        signed: the provider of signed tokens; None for simple tokens.
     """
 
     def __init__(self, engine: Engine, signed: SignedTokens | None = None) -> None:
@@ -123,21 +120,21 @@ class Users:
         self._auth = engine.machine.auth
         self.signed = signed
         self._callers: dict[bytes, Caller] = {}
-        """By token, as it was sent."""
+        """Cached callers, by raw token."""
         self._latest: tuple[Mapping[bytes, bytes] | None, Caller | None] = None, None
-        """The metadata of the latest call, and whose it is: one that has many calls under way sends the same."""
+        """The latest call's metadata and caller. A client with many calls in flight sends the same metadata."""
         self._long_calls: list[LongCall] = []
         self._looked_through = 0
 
     @property
     def enabled(self) -> bool:
-        """Whether users need permissions."""
+        """Whether authentication is enabled."""
         return self._auth.enabled
 
-    # -- who ------------------------------------------------------------------------------------------------------
+    # -- authentication -------------------------------------------------------------------------------------------
 
     def recall(self, metadata: Mapping[bytes, bytes]) -> Caller | None:
-        """Return who calls if that was found out lately. Hot: once a user's request."""
+        """Return the cached caller, or None. Hot: called once per authenticated request."""
         latest, caller = self._latest
         if metadata is not latest:
             token = metadata.get(b"token") or metadata.get(b"authorization")
@@ -151,15 +148,15 @@ class Users:
         return caller
 
     def identify(self, metadata: Mapping[bytes, bytes], certificate_name: str) -> Caller | None:
-        """Return who calls; None for nobody.
+        """Authenticate a call; return None if it has no credentials.
 
         Args:
-            metadata: of the call.
-            certificate_name: the common name of the client's verified certificate; empty without one.
+            metadata: the call's metadata.
+            certificate_name: the common name of the verified client certificate, or empty.
 
         Raises:
-            InvalidAuthTokenError: the token is nobody's, or not any more.
-            AuthOldRevisionError: users or roles have changed since the signed token was made.
+            InvalidAuthTokenError: the token is unknown or has expired.
+            AuthOldRevisionError: users or roles have changed since the signed token was issued.
         """
         token = metadata.get(b"token")
         if token is None:
@@ -172,7 +169,7 @@ class Users:
             self._latest = None, None
             return caller
         if certificate_name and b"grpcgateway-accept" not in metadata:
-            # A proxy that speaks for HTTP clients has a certificate, but those clients are not its owner.
+            # A gateway proxy's certificate must not authenticate the HTTP clients behind it.
             return Caller(Identity(certificate_name, self._auth.revision), None)
         return None
 
@@ -197,27 +194,27 @@ class Users:
         return Caller(who, user.password, is_signed=True, until=now + seconds)
 
     def is_known(self, caller: Caller) -> bool:
-        """Return whether that by which a user was known before still counts."""
+        """Return whether the caller's credentials are still valid."""
         if caller.password is None:
             return True
         user = self._auth.find_user(caller.user)
         return user is not None and user.password == caller.password
 
-    # -- whether they may -----------------------------------------------------------------------------------------
+    # -- authorization --------------------------------------------------------------------------------------------
 
     def check(self, path: bytes, caller: Caller | None, request: object) -> None:
-        """Check that somebody may make a request at this moment.
+        """Check that the caller is currently permitted to make a request.
 
         Raises:
-            KvError: what the caller is told.
+            KvError: the error to send to the caller.
         """
         POLICIES.get(path, DENIED).check(self._machine.checks, self._who_now(caller), request)
 
     def _who_now(self, caller: Caller | None) -> Identity | None:
-        """Return somebody for checks at this moment.
+        """Return the caller's identity at the current auth revision.
 
         Raises:
-            InvalidAuthTokenError: that by which the user was known counts no longer.
+            InvalidAuthTokenError: the caller's credentials are no longer valid.
         """
         if caller is None or caller.who.revision == self._auth.revision:
             return None if caller is None else caller.who
@@ -228,7 +225,7 @@ class Users:
     def judged_slices(
         self, caller: Caller | None, txn: Txn, steps: Generator[None, None, Answer]
     ) -> Generator[None, None, Answer]:
-        """Read with a long txn, a slice a step, if the caller may; and still may at the end."""
+        """Run a long read-only txn in slices, checking permissions before and, if they changed, after."""
         revision = yield from self._check_slices(caller, txn)
         answer = yield from steps
         if self._auth.revision != revision:
@@ -236,7 +233,7 @@ class Users:
         return answer
 
     def _check_slices(self, caller: Caller | None, txn: Txn) -> Generator[None, None, int]:
-        """Check a long txn a slice a step, from the start when users or roles change; return their revision."""
+        """Authorize a long txn in slices, restarting if users or roles change; return the auth revision."""
         while True:
             revision = self._auth.revision
             for _ in self._machine.checks.txn_slices(self._who_now(caller), txn):
@@ -247,9 +244,9 @@ class Users:
                 return revision
 
     def admitted(self, head: CallHead, request: object, done: Done) -> tuple[Caller, Done] | None:
-        """Return who calls, and the completion that :meth:`judged` returns, if the caller may make the request.
+        """Authorize a request from the cache; return the caller and the completion from :meth:`judged`.
 
-        None says nothing: :meth:`admit` looks closer than at what was found out lately. Hot: once a user's request.
+        None is not a rejection: fall back to :meth:`admit`. Hot: called once per authenticated request.
         """
         caller = self.recall(head.metadata)
         policy = POLICIES.get(head.path, DENIED)
@@ -271,7 +268,7 @@ class Users:
         proceed: Callable[[Caller | None], None],
         refuse: Callable[[KvError], None],
     ) -> None:
-        """Call ``proceed`` with the user if the caller may make a request, else ``refuse``; now or later."""
+        """Authorize a request, then call ``proceed`` with the caller or ``refuse`` with the error, possibly later."""
         policy = POLICIES.get(head.path, DENIED)
         if self._engine.reads_are_local or not policy.after_catching_up:
             refusal = self._attempt(policy, head, certificate_name, request, proceed)
@@ -282,7 +279,7 @@ class Users:
                 return
 
         def caught_up(error: KvError | None) -> None:
-            # A member that cannot catch up does not know whether its refusal still holds.
+            # A member that cannot catch up cannot tell whether its rejection is stale.
             last = error or self._attempt(policy, head, certificate_name, request, proceed)
             if last is not None:
                 refuse(last)
@@ -297,7 +294,7 @@ class Users:
         request: object,
         proceed: Callable[[Caller | None], None],
     ) -> KvError | None:
-        """Call ``proceed`` if the caller may make a request by all that is known here; else return the refusal."""
+        """Call ``proceed`` if the local state permits the request; otherwise return the error."""
         try:
             caller = None if policy.is_anonymous else self.identify(head.metadata, certificate_name)
             policy.check(self._machine.checks, None if caller is None else caller.who, request)
@@ -311,9 +308,9 @@ class Users:
         return None
 
     def judged(self, head: CallHead, caller: Caller | None, request: object, done: Done) -> Done:
-        """Return the completion for a request that was admitted.
+        """Return the completion for an authorized request.
 
-        What an answer reveals, its reader must still be allowed to see when it leaves.
+        If the response reveals data, the caller must still have permission when it is sent.
         """
         if POLICIES.get(head.path, DENIED).reveals(request):
             return partial(self._judge, self._auth.revision, head.path, caller, request, done)
@@ -329,17 +326,17 @@ class Users:
                 result = refusal
         done(result)
 
-    # -- long calls -----------------------------------------------------------------------------------------------
+    # -- long-lived calls -----------------------------------------------------------------------------------------
 
     def keep(self, call: LongCall) -> None:
-        """Judge a call again whenever users or roles change, as long as it is open."""
+        """Track an open call, to recheck it whenever users or roles change."""
         if len(self._long_calls) > 2 * self._looked_through + 16:
             self._long_calls = [known for known in self._long_calls if known.is_open]
             self._looked_through = len(self._long_calls)
         self._long_calls.append(call)
 
     def judge_all(self) -> None:
-        """Judge all long calls: users or roles have changed."""
+        """Recheck all long-lived calls after users or roles have changed."""
         calls, self._long_calls = self._long_calls, []
         for call in calls:
             if call.is_open:

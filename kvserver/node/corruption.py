@@ -1,14 +1,14 @@
-"""Corruption checks: the members' states at one revision are hashed, and the hashes compared.
+"""Corruption checks: compare the members' state hashes at one revision.
 
-Members apply the same log, so equal revisions mean equal bytes. If the hashes differ, a disk, a memory or a program is
-at fault, and a client gets answers that depend on the member it asks. The leader compares from time to time
-(``--corrupt-check-time``, and after compactions with ``--compact-hash-check``) and raises the alarm CORRUPT, which
-stops all reading and writing of keys until an operator has replaced the member that the alarm names. With
-``--initial-corrupt-check`` a member compares itself with the others before it serves.
+Members apply the same log, so their states are identical at the same revision. A mismatch means a disk, memory or
+software fault, and clients get different results from different members. The leader compares hashes periodically
+(``--corrupt-check-time``, and after compactions with ``--compact-hash-check``). On a mismatch it raises the CORRUPT
+alarm, which blocks all key reads and writes until an operator replaces the member named in the alarm. With
+``--initial-corrupt-check``, a member compares itself with its peers before it serves.
 
-A member that does not answer is left out. The members in the minority are the corrupt ones. Without a majority nobody
-can tell which members are corrupt, and the alarm names member 0, as etcd's does. Learners are judged, but count towards
-a majority only beside a single voter: they begin as copies of the leader, with whatever damage it has.
+Members that do not respond are skipped, and the minority is considered corrupt. Without a majority the alarm names
+member 0, as in etcd. Learners are checked, but count towards the majority only if there is a single voter, because they
+start as copies of the leader, including any corruption.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from kvserver.proto.rpc_pb2 import CORRUPT, AlarmRequest
 log = logging.getLogger(__name__)
 
 UNKNOWN = 0
-"""Stands for a corrupt member when nobody can tell which."""
+"""The member id reported when the corrupt member cannot be identified."""
 
 _HASH = struct.Struct(">Iqq")
 _REVISION = struct.Struct(">q")
 
 Hash = tuple[int, int, int]
-"""A hash, the revision hashed, and the compact revision that it depends on."""
+"""The hash, the revision that was hashed, and the compact revision that the hash depends on."""
 
 
 def find_corrupt(hashes: Mapping[int, Hash], learners: Collection[int] = ()) -> set[int]:
     """Return the members that differ from the majority.
 
     Args:
-        hashes: by member, all asked for the same revision: a member that hashed an older one lacks what the others
-            have. Only hashes with equal compact revisions can be compared.
-        learners: the members without a vote.
+        hashes: by member, all requested at the same revision, so a member that hashed an older one is missing data.
+            Only hashes with the same compact revision are compared.
+        learners: the non-voting members.
 
     Returns:
-        The corrupt members; with :data:`UNKNOWN` in it where there is no majority.
+        The corrupt members, including :data:`UNKNOWN` if there is no majority.
     """
     groups: defaultdict[int, dict[int, tuple[int, int]]] = defaultdict(dict)
     for member_id, (*state, compact_revision) in hashes.items():
@@ -66,11 +66,11 @@ def find_corrupt(hashes: Mapping[int, Hash], learners: Collection[int] = ()) -> 
 
 
 class CorruptionChecks:
-    """Compares this member with the others, and answers the members that compare themselves with this one.
+    """Compares this member's hash with its peers', and serves their hash requests.
 
     Args:
-        engine: the member.
-        timeout_seconds: how long another member may take for its hash.
+        engine: the member's engine.
+        timeout_seconds: how long to wait for a peer's hash.
     """
 
     def __init__(self, engine: Engine, timeout_seconds: float) -> None:
@@ -79,30 +79,30 @@ class CorruptionChecks:
         engine.register_call(leader_calls.HASH, self._answer)
 
     async def check_before_serving(self) -> None:
-        """Compare this member with the others.
+        """Compare this member with its peers.
 
         Raises:
-            StartupError: it holds something else than they do.
+            StartupError: this member's data differs from theirs.
         """
         hashes = await self._collect()
         corrupt = find_corrupt(hashes, self._engine.machine.conf_state.learners)
         own = self._engine.member_id
         if own in corrupt or UNKNOWN in corrupt:
             raise StartupError(
-                f"found data inconsistency with peers: member {own:x} does not hold what the others do "
-                f"({_described(hashes)}); its --data-dir is corrupt: 'member remove' it, remove the directory, 'member "
-                "add' it and start it with --initial-cluster-state=existing"
+                f"found data inconsistency with peers: member {own:x} differs from the others "
+                f"({_described(hashes)}); its --data-dir is corrupt: 'member remove' it, remove the "
+                "directory, 'member add' it and start it with --initial-cluster-state=existing"
             )
         if corrupt:
             log.error("other members are corrupt: %s", ", ".join(f"{member:x}" for member in sorted(corrupt)))
-        log.info("hashes of %d members are equal to this one's", len(hashes) - len(corrupt) - 1)
+        log.info("the hashes of %d other members match this member's", len(hashes) - len(corrupt) - 1)
 
     async def watch(self, interval_seconds: float, compaction_interval_seconds: float) -> None:
-        """Compare again and again while this member leads, for as long as it runs.
+        """Run the periodic checks while this member is the leader, until cancelled.
 
         Args:
-            interval_seconds: pause between comparisons; 0 for none.
-            compaction_interval_seconds: pause between looks for a compaction to compare after; 0 for none.
+            interval_seconds: the interval between checks; 0 disables them.
+            compaction_interval_seconds: how often to poll for a compaction and check after it; 0 disables this.
         """
         async with asyncio.TaskGroup() as tasks:
             if interval_seconds:
@@ -123,16 +123,16 @@ class CorruptionChecks:
                 try:
                     await self.check()
                 except KvError as error:
-                    log.warning("the members' hashes were not compared: %s", error)
+                    log.warning("could not compare the members' hashes: %s", error)
 
     async def check(self) -> set[int]:
-        """Compare all members, and raise the alarm for those that differ; return those members."""
+        """Compare all members, raise the alarm for those that differ, and return them."""
         for _ in range(limits.CORRUPTION_ATTEMPTS_MAX):
             hashes = await self._collect()
             corrupt = find_corrupt(hashes, self._engine.machine.conf_state.learners)
             if UNKNOWN not in corrupt or len(hashes) == len(self._engine.machine.membership.members()):
                 break
-            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # members that did not answer may decide it
+            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # missing members may break the tie
         for member_id in sorted(corrupt):
             log.critical(
                 "found hash mismatch: %s differs from the others (%s)",
@@ -145,10 +145,10 @@ class CorruptionChecks:
         return corrupt
 
     async def _collect(self) -> dict[int, Hash]:
-        """Ask all members for their hash at the current revision; those that do not answer are left out.
+        """Collect every member's hash at the current revision, skipping members that do not respond.
 
         Raises:
-            KvError: this member itself cannot tell.
+            KvError: the current revision could not be read.
         """
         engine = self._engine
         question = _REVISION.pack(await self._current_revision())
@@ -161,7 +161,7 @@ class CorruptionChecks:
                 if answer.done() and answer.exception() is None:
                     hashes[member_id] = _HASH.unpack(answer.result())
                 else:
-                    log.info("member %x did not tell its hash", member_id)
+                    log.info("member %x did not report its hash", member_id)
             return hashes
         finally:
             for answer in asked.values():
@@ -181,12 +181,12 @@ class CorruptionChecks:
             self._engine.transport.call(member_id, leader_calls.HASH, question, done)
 
     def _answer(self, payload: bytes, done: Done) -> None:
-        """Give ``done`` this member's hash at a revision, once it is as far as the others."""
+        """Catch up with the leader, then pass this member's hash at the requested revision to ``done``."""
         (revision,) = _REVISION.unpack(payload)
 
         def steps() -> Generator[None, None, bytes]:
             store = self._engine.machine.store
-            # (The current revision has a hash even if everything before it is compacted away.)
+            # The current revision can be hashed even if all history is compacted.
             at = 0 if revision >= store.revision else revision
             value, compact_revision, hashed = yield from store.hash_kv_slices(at)
             return _HASH.pack(value, hashed, compact_revision)

@@ -1,11 +1,10 @@
-"""Leases as the clients of any member see them: only the leader can say how long a lease still lives.
+"""Lease renewals and TTL queries on any member. Only the leader knows a lease's remaining time.
 
-A renewal counts only if the leader still led after the renewal had arrived. So the renewal waits for a read index like
-a linearizable read, and shares the request for it with the reads. A leader that was deposed and does not know it yet
-(it stood still, or is cut off) can therefore never promise a lease that its successor lets expire: the successor gives
-every lease its full time from its own election on, which is later than any renewal that was confirmed before. And a
-lease that was revoked before is known to be gone by then. A lease with a checkpoint would get less than its full time,
-so its renewal also waits until the checkpoint is cleared.
+A renewal is valid only if the leader was still the leader after it arrived. So it waits for a read index, batched with
+linearizable reads. A stale leader (stalled or partitioned) can therefore never confirm a renewal that its successor
+does not honour: the successor gives every lease its full TTL from its election, which is later than any confirmed
+renewal. The read index also ensures that earlier revocations have been applied. A checkpointed lease would get less
+than its full TTL, so its renewal also waits until the checkpoint is cleared.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from kvserver.proto.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveRespon
 
 
 class Leases:
-    """Renewals and remaining times, for this member's clients and for other members.
+    """Serves renewals and TTL queries for this member's clients and for its peers.
 
     Args:
-        engine: the member; it answers the calls of other members about leases from now on.
-        now: monotonic time in seconds, the same that the engine's ticks bring.
+        engine: the member's engine; handlers for the peers' lease calls are registered on it.
+        now: the monotonic clock in seconds, the same one that drives the engine's ticks.
     """
 
     def __init__(self, engine: Engine, now: Callable[[], float]) -> None:
@@ -40,9 +39,9 @@ class Leases:
     # -- for clients ----------------------------------------------------------------------------------------------
 
     def renew(self, lease_id: int, done: Callable[[int | KvError], None]) -> None:
-        """Renew a lease, whoever leads; ``done`` gets its TTL in seconds, 0 if it is gone.
+        """Renew a lease through the leader. ``done`` gets its TTL in seconds, or 0 if it does not exist.
 
-        Hot: one call a renewal at the leader of several members.
+        Hot: called once per renewal on the leader of a multi-member cluster.
         """
         if self._engine.is_leader:
             self._engine.read(partial(self._confirmed, lease_id, done))
@@ -50,14 +49,14 @@ class Leases:
             self._ask_leader(lease_id, done)
 
     def _confirmed(self, lease_id: int, done: Callable[[int | KvError], None], error: KvError | None) -> None:
-        """Renew a lease, after the read index has come or failed."""
+        """Continue a renewal after the read index has completed or failed."""
         if error is not None:
             done(error)
             return
         try:
             ttl = self.renew_here(lease_id)
         except errors.NotLeaderError:
-            ttl = None  # another member leads by now, and gave the read index
+            ttl = None  # the read index came from a new leader
         if ttl is None:
             self._ask_leader(lease_id, done)
         else:
@@ -72,7 +71,7 @@ class Leases:
     def time_to_live(
         self, request: LeaseTimeToLiveRequest, done: Callable[[LeaseTimeToLiveResponse | KvError], None]
     ) -> None:
-        """Give ``done`` what is left of a lease; TTL -1: there is none. The header is the caller's to fill."""
+        """Pass a lease's remaining TTL to ``done``, or -1 if it does not exist. The caller fills in the header."""
 
         def answered(result: Result) -> None:
             done(result if isinstance(result, KvError) else LeaseTimeToLiveResponse.FromString(whole(result)))
@@ -117,7 +116,7 @@ class Leases:
         self._confirm(confirmed)
 
     def _tell(self, request: LeaseTimeToLiveRequest, done: Done) -> None:
-        """Give ``done`` what is left of a lease; if its keys are wanted, once no entry is half applied to them."""
+        """Pass a lease's remaining TTL to ``done``. If keys are requested, wait until no entry is partly applied."""
 
         def steps() -> Generator[None, None, bytes]:
             yield from ()
@@ -129,22 +128,22 @@ class Leases:
             done(self._time_to_live(request).SerializeToString())
 
     def _confirm(self, confirmed: Callable[[KvError | None], None]) -> None:
-        """Call back once it is sure that this member led after this call."""
+        """Call back once a read index confirms that this member was the leader after this call."""
         if self._engine.is_leader:
             self._engine.read(confirmed)
         else:
             confirmed(errors.NotLeaderError())
 
     def renew_here(self, lease_id: int) -> int | None:
-        """Renew a lease by this member's clock; the caller knows that this member leads now.
+        """Renew a lease locally. The caller must have confirmed that this member is the leader.
 
-        Hot: one call a renewal (benchmark ``lease keepalives``).
+        Hot: called once per renewal (benchmark ``lease keepalives``).
 
         Returns:
-            Its TTL in seconds, 0 if it is gone; None if it has a checkpoint and was not renewed: :meth:`renew` does it.
+            The TTL in seconds, 0 if the lease does not exist, or None if it has a checkpoint and needs :meth:`renew`.
 
         Raises:
-            NotLeaderError: this member does not decide about expiry.
+            NotLeaderError: this member's lessor is not the primary.
         """
         return None if self._checkpoints.covers(lease_id) else self._renew(lease_id)
 

@@ -1,6 +1,6 @@
-"""How long requests take, from their handler to their answer: etcd's histograms, and which requests were slow.
+"""Request latency from handler to response: etcd's histograms, and detection of slow requests.
 
-Not here: reading the clock around a request (``api.calls``), and what is said of a slow one (``shell.slow_requests``).
+Requests are timed in ``api.calls``, and slow ones are logged in ``shell.slow_requests``.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from kvserver.metrics import APPLY_SECONDS, Histogram, Value
 from kvserver.node.core.transport import Result
 
 RECENT_MAX = 512
-"""Durations that are sorted into their histogram together."""
+"""The number of durations buffered before they are added to their histogram."""
 
 _NAMED_ALIKE = ("Range", "Put", "DeleteRange", "Txn", "ReadonlyTxn", "LeaseGrant", "LeaseRevoke", "Alarm")
 
 
 class SlowRequest(NamedTuple):
-    """A request that took longer than it should.
+    """A request that exceeded the slow-request threshold.
 
     Attributes:
-        method: such as ``Put``.
-        request: what was asked.
-        request_bytes: its size.
+        method: the RPC name, such as ``Put``.
+        request: the parsed request.
+        request_bytes: the request size.
         remote: the client's address.
-        result: what was answered.
-        started: when, on the monotonic clock.
-        seconds: how long it took.
+        result: the response or error.
+        started: the start time on the monotonic clock.
+        seconds: the duration.
     """
 
     method: str
@@ -41,7 +41,7 @@ class SlowRequest(NamedTuple):
 
 
 class Durations:
-    """The durations of one kind of work, by outcome. Hot paths add to ``recent``, which ``succeeded`` takes later."""
+    """Latency histograms by outcome. Hot paths append to ``recent``, which is later flushed into ``succeeded``."""
 
     __slots__ = ("failed", "recent", "succeeded")
 
@@ -52,15 +52,15 @@ class Durations:
 
 
 class RequestTimes:
-    """The durations of one member's requests. Hot: updated for each (benchmarks ``put`` and ``range``).
+    """The request latencies of one member. Hot: updated for each request (benchmarks ``put`` and ``range``).
 
     Attributes:
         now: the monotonic clock.
-        slow_seconds: a request that takes longer is slow.
-        on_slow: is told of each slow one.
-        ranges: the time of ranges in the store alone, without the wait for the leader.
-        quick_gets: reads of one key that were answered at once since the last scrape. They count as taking no time:
-            reading the clock would take as long as they do.
+        slow_seconds: the slow-request threshold.
+        on_slow: called for each slow request.
+        ranges: the time that ranges spend in the store, excluding the wait for the leader.
+        quick_gets: single-key reads served on the fast path since the last scrape. They are recorded as taking no time,
+            because reading the clock would take as long as the read.
     """
 
     __slots__ = ("_by_method", "now", "on_slow", "quick_gets", "ranges", "slow_seconds")
@@ -96,7 +96,7 @@ class RequestTimes:
 
 
 def _type_of(method: str) -> str:
-    """Return the label that etcd counts a method under; empty for those that it leaves out, such as Defragment."""
+    """Return etcd's label for a method, or an empty string if etcd does not record it (such as Defragment)."""
     if method.startswith(("User", "Role")):
         return f"Auth{method}"
     if method == "Compact":

@@ -1,13 +1,13 @@
-"""A member notes each second which revision is the newest, so that people can name a state by the time of day.
+"""Samples the current revision every second, so that users can refer to a state by wall-clock time.
 
-Periodic compaction also reads these times at a start, so that its retention survives restarts.
+Periodic compaction also reads the samples at startup, so that its retention survives restarts.
 
-Writes know nothing of this. A sighting is a linearizable read: a member that lags or is cut off has a gap in its
-sightings, never a wrong one.
+The write path is not involved. Each sample is a linearizable read, so a lagging or partitioned member has gaps in its
+samples, but never a wrong one.
 
-The file ``member/times`` carries them over a restart: records of time, revision and checksum. It is written on a
-thread, after the revision has changed, and once more at a stop; it is never synced. What is lost or damaged is another
-gap. The checksums begin with the data directory's random id, so that a file left by another store counts for nothing.
+The samples are persisted in ``member/times`` as records of time, revision and checksum. The file is written on a thread
+after the revision changes, and at shutdown. It is never synced: lost or damaged records become gaps. The checksums are
+seeded with the data directory's random id, so a file left by another store is ignored.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from kvserver.proto.times_pb2 import LocateRequest, LocateResponse, Sighting
 log = logging.getLogger(__name__)
 
 EARLY_SECONDS = 0.02
-"""A sighting comes so long before each full second, since those are the moments that people ask for."""
+"""Samples are taken this long before each full second, because users query full seconds."""
 
 _SIGHTING = struct.Struct("<qq")
 _RECORD = struct.Struct(f"<{_SIGHTING.size}sI")
 
 
 class RevisionTimes:
-    """The sightings of one member: makes them, keeps them, and answers from them.
+    """Records, persists and queries one member's revision samples.
 
     Args:
-        node: the member.
-        path: the file.
+        node: the facade.
+        path: the sample file.
         owner: the random id of the data directory.
-        wall_clock: returns the seconds since 1970.
+        wall_clock: returns Unix time in seconds.
     """
 
     def __init__(self, node: NodeService, path: Path, owner: str, wall_clock: Callable[[], float] = time.time) -> None:
@@ -54,13 +54,13 @@ class RevisionTimes:
         self._wall_clock = wall_clock
         self._sightings = Sightings()
         self._saved = 0
-        """How many sightings are in the file as they are here."""
+        """The number of samples that are up to date in the file."""
         self._is_failing = False
         self._is_open = True
         self._saving: asyncio.Future[None] | None = None
 
     def load(self) -> None:
-        """Read the file, if there is one. Blocks."""
+        """Load the file if it exists. Blocking."""
         try:
             data = self._path.read_bytes()
         except FileNotFoundError:
@@ -75,27 +75,27 @@ class RevisionTimes:
         self._saved = count if count == len(self._sightings) else 0
 
     def ages(self) -> Iterator[tuple[float, int]]:
-        """Yield (least age in seconds, revision) of the loaded sightings, oldest first, for periodic compaction."""
-        newest = self._node.response_header().revision  # later ones may have been lost, and be given to other writes
+        """Yield (minimum age in seconds, revision) for the loaded samples, oldest first, for periodic compaction."""
+        newest = self._node.response_header().revision  # later revisions may have been lost and may be reused
         for age, revision in self._sightings.ages(self._present().unix_ms):
             yield age, min(revision, newest)
 
     async def run(self) -> None:
-        """Look each second, until cancelled."""
+        """Take a sample every second until cancelled."""
         while True:
             await self.look()
             pause = -(self._wall_clock() + EARLY_SECONDS) % 1
             await asyncio.sleep(pause if pause > EARLY_SECONDS else pause + 1)  # timers may fire a little early
 
     async def look(self) -> None:
-        """Note the newest revision, if the leader confirms it in time."""
+        """Record the current revision, if the leader confirms it in time."""
         if not self._node.leader_id:
             return
         began = self._wall_clock()
         try:
             await outcome(self._node.confirm_read)
         except KvError as error:
-            log.debug("no time is noted for the newest revision: %s", error)
+            log.debug("could not record the time of the current revision: %s", error)
             return
         if self._wall_clock() - began > limits.SIGHTING_SECONDS_MAX:
             return
@@ -110,16 +110,16 @@ class RevisionTimes:
             await asyncio.shield(self._saving)
 
     async def wait_saved(self) -> None:
-        """Save until when the last revision was seen; after :meth:`run` was cancelled."""
+        """Save the final samples. Call this after cancelling :meth:`run`."""
         saving, self._saving = self._saving, None
         if saving is not None:
             await saving
         was_open, self._is_open = self._is_open, False
         if was_open and self._saved < len(self._sightings):
-            self._save()  # nobody is served any more, and an ending interpreter starts no thread
+            self._save()  # safe to block: serving has ended, and an exiting interpreter cannot start threads
 
     def locate(self, request: LocateRequest, done: Done) -> None:
-        """Report the sightings around a moment, and around revisions."""
+        """Return the samples that bracket the requested time and revisions."""
 
         def confirmed(result: Result) -> None:
             if isinstance(result, KvError):
@@ -134,12 +134,17 @@ class RevisionTimes:
             done(response.SerializeToString())
 
         if len(request.revisions) > limits.LOCATED_REVISIONS_MAX:
-            done(KvError(f"kvserver: ask for {limits.LOCATED_REVISIONS_MAX} revisions at most", Code.INVALID_ARGUMENT))
+            done(
+                KvError(
+                    f"kvserver: at most {limits.LOCATED_REVISIONS_MAX} revisions are allowed per request",
+                    Code.INVALID_ARGUMENT,
+                )
+            )
         else:
             self._node.confirm_read(confirmed)
 
     def _present(self) -> Sighting:
-        # Rounded up: the revision was surely written by then.
+        # Round up, so that the revision was certainly written by this time.
         return Sighting(unix_ms=int(self._wall_clock() * 1000) + 1, revision=self._node.response_header().revision)
 
     def _save(self) -> None:
@@ -159,5 +164,5 @@ class RevisionTimes:
 
     def _failed(self, error: OSError) -> None:
         if not self._is_failing:
-            log.warning("the times of revisions will not outlast a restart: %s", error)
+            log.warning("revision times will not survive a restart: %s", error)
         self._is_failing = True

@@ -1,11 +1,11 @@
-"""Scheduled backups: every so often the member's state goes to a file, is read back and checked, and the oldest go.
+"""Scheduled backups: periodically write the state to a file, verify it, and delete the oldest backups.
 
-A backup gets its name when it is whole, on disk, and was read back from there with the checksum it should have. Only
-then is an old one removed, so a disk that is full or fails never costs a good backup.
+A backup gets its final name only after it is synced, read back and verified against its checksum. Old backups are
+deleted after that, so a full or failing disk never loses a good backup.
 
-Names are ``<member>-<time>-<owner>-<number>.db``. Members of two clusters may have one name and the same ids, and a
-clock may have been wrong. So the owner, which is drawn for each data directory, says whose a file is, and the number
-which one is older. All other files are left alone, also those of releases up to 0.2.0, which name no owner.
+Files are named ``<member>-<time>-<owner>-<number>.db``. Members of different clusters can share a name and ids, and the
+clock can be wrong. So ownership is decided by the owner, a random id per data directory, and age by the number. All
+other files are left alone, including backups of releases up to 0.2.0, which have no owner.
 """
 
 from __future__ import annotations
@@ -36,17 +36,18 @@ TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 PART_SUFFIX = ".part"
 
 Snapshot = Callable[[], AsyncGenerator[tuple[bytes, int], None]]
-"""Takes a snapshot; yields its pieces, each with what is still to come."""
+"""Takes a snapshot and yields its chunks, each with the number of bytes remaining."""
 
 _LASTING = (errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EEXIST, errno.ENOENT)
-"""Errors of a folder that is set up wrongly. A full or failing disk for backups must not keep a member from serving."""
+"""Errors that mean a misconfigured directory. A full or failing backup disk must not prevent the member from serving.
+"""
 
 
 def check_directory(directory: Path) -> None:
-    """Make the folder if it is missing, and try to make a file in it.
+    """Create the backup directory if necessary, and check that it is writable.
 
     Raises:
-        ConfigError: no backup could ever be written there.
+        ConfigError: the directory is permanently unwritable.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -55,8 +56,8 @@ def check_directory(directory: Path) -> None:
         said = f"--backup-dir={directory} cannot be written: {(error.strerror or str(error)).lower()}"
         if error.errno in _LASTING:
             raise ConfigError(
-                f"{said}; make it a folder of the user who runs the node, and under systemd print the unit anew: "
-                f"'kvserver systemd-unit --backup-dir={directory.absolute()}'"
+                f"{said}; make it a directory owned by the user that runs the node, and under systemd "
+                f"regenerate the unit: 'kvserver systemd-unit --backup-dir={directory.absolute()}'"
             ) from error
         log.error("%s", said)
 
@@ -68,16 +69,16 @@ class _Backup(NamedTuple):
 
 
 class Backups:
-    """The backups of one member.
+    """The scheduled backups of one member.
 
     Args:
-        directory: where they go; made if missing.
-        name: the member's, which their names begin with.
-        owner: hexadecimal digits that no other member has.
-        interval_seconds: from one to the next.
-        keep: how many stay.
-        snapshot: takes one.
-        now: seconds since 1970; another one in tests.
+        directory: the backup directory; created if missing.
+        name: the member name, used as the file name prefix.
+        owner: a hexadecimal id unique to this member.
+        interval_seconds: the time between backups.
+        keep: the number of backups to keep.
+        snapshot: takes a snapshot.
+        now: returns Unix time in seconds.
     """
 
     def __init__(
@@ -115,8 +116,8 @@ class Backups:
         }
 
     async def run(self) -> None:
-        """Make a backup whenever one is due, until cancelled; the first at once, unless there is a recent one."""
-        with suppress(OSError):  # the first backup tells
+        """Make backups on schedule until cancelled. The first is made immediately unless a recent one exists."""
+        with suppress(OSError):  # the first backup reports the error
             await asyncio.to_thread(self._take_stock)
         while True:
             due = self._last_good + self._interval_seconds
@@ -125,7 +126,7 @@ class Backups:
                 await asyncio.sleep(min(BACKUP_RETRY_SECONDS, self._interval_seconds))
 
     async def make(self) -> bool:
-        """Make a backup; return whether that went well. What went wrong is in the log."""
+        """Make a backup and return whether it succeeded. Failures are logged."""
         began = self._now()
         stamp = datetime.fromtimestamp(began, UTC).strftime(TIME_FORMAT)
         path = self._directory
@@ -137,12 +138,12 @@ class Backups:
             self._failed += 1
             space = "; free some space" if isinstance(error, OSError) and error.errno == errno.ENOSPC else ""
             expected = isinstance(error, KvError | OSError | DatabaseError)
-            log.error("could not make the backup %s: %s%s", path, error, space, exc_info=None if expected else error)
+            log.error("could not create backup %s: %s%s", path, error, space, exc_info=None if expected else error)
             return False
         removed = await asyncio.to_thread(_remove, earlier[: max(0, len(earlier) + 1 - self._keep)])
         self._made += 1
         self._last_good, self._last_bytes, self._last_seconds = began, size, self._now() - began
-        log.info("made and checked the backup %s", path, extra={"bytes": size, "removed": removed})
+        log.info("created and verified backup %s", path, extra={"bytes": size, "removed": removed})
         return True
 
     async def _write(self, path: Path) -> int:
@@ -165,22 +166,22 @@ class Backups:
         return size
 
     def _take_stock(self) -> None:
-        """Find out when the last backup was made, and tell of files that will never be removed."""
+        """Find the time of the last backup, and warn about files that will never be rotated."""
         if own := self._existing():
-            with suppress(ValueError):  # a name with no real time is as good as one from the future: a backup is due
+            with suppress(ValueError):  # an invalid time is treated like a future one: a backup is due
                 taken = datetime.strptime(own[-1].stamp, TIME_FORMAT).replace(tzinfo=UTC).timestamp()
                 self._last_good = taken if taken <= self._now() else 0.0
         named = self._directory.glob(f"{self._prefix}-????????T??????Z*.db")
         if others := sorted(set(named) - {backup.path for backup in own}):
             log.warning(
-                "%d backups with this member's name, such as %s, are of another data directory or an earlier release: "
-                "they stay until somebody removes them",
+                "%d backups with this member's name, such as %s, belong to another data directory or an "
+                "earlier release and must be removed manually",
                 len(others),
                 others[0],
             )
 
     def _prepare(self) -> list[_Backup]:
-        """Remove what this member left unfinished when it was killed; return its backups, oldest first."""
+        """Delete this member's partial files left by a crash; return its backups, oldest first."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in self._directory.glob(f"*{PART_SUFFIX}"):
             if self._pattern.fullmatch(path.stem):
@@ -193,22 +194,22 @@ class Backups:
 
 
 def _create(part: Path) -> BinaryIO:
-    # Readable by its owner alone: it holds everything.
+    # Readable only by the owner, because it contains all data.
     return open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
 
 
 def _publish(part: Path, path: Path) -> None:
-    """Give a backup its name, durably: a power loss must not keep the removal of an old one and lose this."""
+    """Rename a backup durably, so that a power loss cannot keep the deletion of an old backup but lose this one."""
     part.rename(path)
     try:
         OsFileSystem().fsync_dir(str(path.parent))
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # some network file systems cannot
+        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # unsupported on some network file systems
             raise
 
 
 def _remove(backups: list[_Backup]) -> list[str]:
-    """Return the names of those that could be removed; one too many does not make the new backup a failure."""
+    """Delete old backups and return the deleted names. A failure here does not fail the new backup."""
     removed = []
     for backup in backups:
         try:
@@ -223,19 +224,19 @@ def _remove(backups: list[_Backup]) -> list[str]:
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
-    # What is read back is to come from the disk.
+    # Drop the page cache, so that verification reads from the disk.
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def _check(path: Path, digest: bytes) -> int:
-    """Read a backup as a restore begins to; return its size.
+    """Open and verify a backup as a restore would; return its size.
 
     Raises:
-        DatabaseError: it is not what was written.
+        DatabaseError: the file differs from what was written.
     """
     with path.open("rb", buffering=0) as file:
         contents = Contents(file, str(path))
         if contents.database.digest() != digest:
-            raise DatabaseError(f"{path}: damaged: another checksum than that of what was written")
+            raise DatabaseError(f"{path}: damaged: the checksum does not match the data that was written")
     return path.stat().st_size

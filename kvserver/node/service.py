@@ -1,8 +1,8 @@
-"""The facade of the node: what the gRPC services, the JSON gateway and the health pages call.
+"""The node's facade, called by the gRPC services, the JSON gateway and the health endpoints.
 
-Every call completes by ``done(result)`` with the serialized response (header included) or the error, on the loop thread
-and possibly before the call returns; :meth:`NodeService.call` awaits such a call. Writes take the request's bytes
-beside the parsed message: the bytes go into the log as they are.
+Every call completes with ``done(result)``, passing the serialized response (including its header) or an error. ``done``
+runs on the loop thread, possibly before the call returns; :meth:`NodeService.call` awaits it. Writes take the raw
+request as well as the parsed message, because the raw bytes go into the log unchanged.
 """
 
 from __future__ import annotations
@@ -84,16 +84,16 @@ from kvserver.system.runtime import Clock, Rng
 from kvserver.version import ETCD_VERSION, OLDEST_CLUSTER_VERSION, for_clients, numbers
 
 EMPTY_STORE_BYTES = 20480
-"""The size that Status tells of an empty store: etcdctl divides by it."""
+"""The size that Status reports for an empty store. It cannot be 0, because etcdctl divides by it."""
 
 Arguments = TypeVarTuple("Arguments")
 
 
 async def outcome(method: Callable[[*Arguments, Done], None], *args: *Arguments) -> bytes:
-    """Call ``method(*args, done)`` and await what ``done`` gets.
+    """Call ``method(*args, done)`` and await its result.
 
     Raises:
-        KvError: what the call answered.
+        KvError: the call failed.
     """
     future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
@@ -110,15 +110,15 @@ async def outcome(method: Callable[[*Arguments, Done], None], *args: *Arguments)
 
 
 class ReadsAtOnce(Protocol):
-    """Says whether reads can be answered at once."""
+    """Reports whether reads can be served without a read index."""
 
     @property
     def reads_are_local(self) -> bool:
-        """Whether a read of the local state is linearizable at this moment."""
+        """Whether a read of the local state is currently linearizable."""
 
 
 class _NeverAtOnce:
-    """In the place of the engine while authentication is enabled, so that the shortest ways cost nothing without it."""
+    """Replaces the engine while authentication is enabled, so that the fast paths need no separate auth check."""
 
     reads_are_local = False
 
@@ -127,17 +127,17 @@ _NEVER_AT_ONCE = _NeverAtOnce()
 
 
 class NodeService:
-    """One member as its clients' surfaces see it.
+    """The client-facing interface of one member.
 
     Attributes:
-        cluster_id: the cluster's id, 64 bit.
-        member_id: this member's id, 64 bit.
+        cluster_id: the 64-bit cluster id.
+        member_id: this member's 64-bit id.
         name: this member's name.
-        compacts_under_pressure: whether history is compacted when space is short.
-        is_learner: whether this member does not vote yet, and serves next to nothing. A spare serves everything.
-        is_restricted: whether not every call is served: this member is a learner, or authentication is enabled.
-        users: who may do what.
-        times: how long requests take.
+        compacts_under_pressure: whether history is compacted when space runs low.
+        is_learner: whether this member is a learner, which serves only a few RPCs. A spare serves all of them.
+        is_restricted: whether calls need extra checks: this member is a learner, or authentication is enabled.
+        users: the authorizer.
+        times: request latency metrics.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class NodeService:
         self.users = Users(engine, signed_tokens)
         self.times = RequestTimes(clock.monotonic)
         self._at_once: ReadsAtOnce = engine
-        """Says whether a call can be answered without waiting, and without a look at who makes it."""
+        """Reports whether a call can be served immediately and without authorization."""
         engine.on_members = self._members_changed
         engine.machine.settings_listeners.append(self._members_changed)
         engine.machine.on_auth_changed = self._auth_changed
@@ -183,10 +183,10 @@ class NodeService:
     # -- key-values -----------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the answer to a RangeRequest that has nothing but a key: the key at the current revision.
+        """Return the RangeResponse for a single key at the current revision.
 
-        None if the cluster has to be asked before the local state may be read; :meth:`range` does that.
-        Hot: the whole of most reads (benchmark ``range``).
+        Returns None if the read needs a read index; use :meth:`range` then.
+        Hot: the complete path of most reads (benchmark ``range``).
         """
         if not self._at_once.reads_are_local:
             return None
@@ -196,10 +196,10 @@ class NodeService:
         return header if record is None else header + record + b"\x20\x01"
 
     def get_as_user(self, metadata: Mapping[bytes, bytes], key: bytes) -> bytes | None:
-        """Return the answer that :meth:`get` gives, while authentication is enabled.
+        """Like :meth:`get`, with authentication enabled.
 
-        None if somebody has to look closer at who asks, or the cluster has to be asked; the general way does both.
-        Hot: the whole of most reads of users (benchmark ``range`` with a user).
+        Returns None if the read needs full authorization or a read index; the general path handles both.
+        Hot: the complete path of most authenticated reads (benchmark ``range`` with a user).
         """
         auth = self._machine.auth
         if not auth.enabled or not self._engine.reads_are_local:
@@ -213,9 +213,9 @@ class NodeService:
         return header if record is None else header + record + b"\x20\x01"
 
     def range(self, request: RangeRequest, done: Done) -> None:
-        """Read a range; linearizable unless the request says serializable.
+        """Read a range. The read is linearizable unless the request sets ``serializable``.
 
-        Hot: one call a client read (benchmark ``range``).
+        Hot: called once per client read (benchmark ``range``).
         """
         if request.serializable or self._engine.reads_are_local:
             self._range_now(request, done)
@@ -249,12 +249,10 @@ class NodeService:
         done(result)
 
     async def range_stream(self, request: RangeRequest) -> AsyncGenerator[bytes, None]:
-        """Read a range at one revision in chunks that merge into the answer of :meth:`range`.
-
-        Yields serialized RangeStreamResponses.
+        """Read a range at one revision, as serialized RangeStreamResponses that merge into the :meth:`range` response.
 
         Raises:
-            KvError: as :meth:`range` answers.
+            KvError: the same errors as :meth:`range`.
         """
         if not request.serializable:
             await outcome(self.confirm_read)
@@ -263,11 +261,11 @@ class NodeService:
             yield await outcome(self._engine.add_job, cursor.chunk())
 
     def confirm_read(self, done: Done) -> None:
-        """Complete when this member has every write that was acknowledged before the call."""
+        """Complete once this member has applied every write acknowledged before the call."""
         self._engine.read(lambda error: done(b"" if error is None else error))
 
     def put(self, raw: bytes, request: PutRequest, done: Done) -> None:
-        """Write a key. Hot: one call a client write (benchmark ``put``)."""
+        """Write a key. Hot: called once per client write (benchmark ``put``)."""
         size = len(raw)
         admission = self._admission
         if size > self.request_bytes_max:
@@ -285,7 +283,7 @@ class NodeService:
         self._write(log_records.DELETE_RANGE, raw, request, done)
 
     def txn(self, raw: bytes, txn: Txn, done: Done) -> None:
-        """Run a txn; one that only reads does not go through the log."""
+        """Run a txn. A read-only txn bypasses the log."""
         size = len(raw)
         if txn.is_read_only:
             caller = asking.get()
@@ -316,11 +314,11 @@ class NodeService:
             done(error)
 
     def compact(self, raw: bytes, request: CompactionRequest, done: Done) -> None:
-        """Forget history; a physical compaction answers when the removal is done."""
+        """Compact the history. A physical compaction responds after the old revisions are removed."""
         self._write(log_records.COMPACT, raw, request, done)
 
     def _proposer(self, kind: bytes, reserve_kind: bytes, raw: bytes, request: object) -> Callable[[bool, Done], None]:
-        """Return what proposes a write once it is admitted, for the user who asks now."""
+        """Return a function that proposes an admitted write on behalf of the current caller."""
         context = copy_context()
 
         def propose(is_reserve: bool, done: Done) -> None:
@@ -343,10 +341,10 @@ class NodeService:
     # -- leases ---------------------------------------------------------------------------------------------------
 
     def lease_grant(self, raw: bytes, request: LeaseGrantRequest, done: Done) -> None:
-        """Grant a lease, for longer than an election takes.
+        """Grant a lease, with a TTL longer than an election.
 
-        What this member chooses (a random positive id instead of 0, the shortest TTL by its own flags) it chooses
-        before the grant is proposed, so all members agree on it.
+        The id (random if the request has 0) and the minimum TTL (from this member's flags) are resolved before the
+        grant is proposed, so that all members apply the same values.
         """
         if not request.ID or self._lease_ttl_min_seconds > request.TTL:
             request.ID = request.ID or self._rng.randrange(1, 1 << 63)
@@ -364,11 +362,10 @@ class NodeService:
         self._write(log_records.LEASE_REVOKE, raw, request, done)
 
     def renew(self, lease_id: int) -> bytes | None:
-        """Renew a lease at once, and return the answer that :meth:`lease_keepalive` gives.
+        """Renew a lease on the fast path, and return the same response as :meth:`lease_keepalive`.
 
-        None if the cluster has to be asked whether this member still leads, or the lease has a checkpoint to clear;
-        :meth:`lease_keepalive` does that.
-        Hot: the whole of most renewals (benchmark ``lease keepalives``).
+        Returns None if leadership must be confirmed or a checkpoint cleared; use :meth:`lease_keepalive` then.
+        Hot: the complete path of most renewals (benchmark ``lease keepalives``).
         """
         if not self._at_once.reads_are_local:
             return None
@@ -376,7 +373,7 @@ class NodeService:
         return None if ttl is None else self._headers.framed(self._store.revision) + renewal_fields(lease_id, ttl)
 
     def lease_keepalive(self, request: LeaseKeepAliveRequest, done: Done) -> None:
-        """Renew a lease; TTL 0 in the answer says that it is gone."""
+        """Renew a lease. The response has TTL 0 if the lease does not exist."""
         lease_id = request.ID
 
         def renewed(ttl: int | KvError) -> None:
@@ -385,7 +382,7 @@ class NodeService:
         self._leases.renew(lease_id, renewed)
 
     def lease_time_to_live(self, request: LeaseTimeToLiveRequest, done: Done) -> None:
-        """Give ``done`` what is left of a lease; TTL -1 says that there is none."""
+        """Report a lease's remaining TTL, or -1 if the lease does not exist."""
         caller = asking.get()
 
         def told(response: LeaseTimeToLiveResponse | KvError) -> None:
@@ -400,7 +397,7 @@ class NodeService:
         self._leases.time_to_live(request, told)
 
     def _may_see_keys(self, caller: Caller | None, response: LeaseTimeToLiveResponse) -> bool:
-        """Return whether a user may read all keys that an answer names; the leader may know newer ones."""
+        """Return whether the caller may read all keys in a response; the leader may list keys unknown here."""
         checks = self._machine.checks
         who = None if caller is None else Identity(caller.user, self._machine.auth.revision)
         try:
@@ -415,7 +412,7 @@ class NodeService:
         self._engine.add_job(self._lease_list_slices(), done)
 
     def _lease_list_slices(self) -> Generator[None, None, bytes]:
-        """List the leases as a job: with thousands of them that takes longer than anything may hold the loop."""
+        """List the leases in slices, because listing thousands at once would block the loop."""
         response = LeaseLeasesResponse(header=self.response_header())
         for some in self._lessor.lease_slices():
             for lease_id in some:
@@ -426,7 +423,7 @@ class NodeService:
     # -- maintenance and cluster ----------------------------------------------------------------------------------
 
     def status(self, request: StatusRequest, done: Done) -> None:
-        """Report this member's version, sizes and place in the Raft log."""
+        """Report this member's version, database size and Raft status."""
         raft = self._engine.raft
         size = max(self._store.size_bytes, EMPTY_STORE_BYTES)
         done(
@@ -458,9 +455,9 @@ class NodeService:
         return found
 
     def downgrade(self, request: DowngradeRequest, done: Done) -> None:
-        """Return whether the cluster could go back to a release; it does so member by member, not by this call.
+        """Validate a downgrade target. The downgrade itself is done member by member, not by this call.
 
-        The codes and texts of VALIDATE are etcd's.
+        VALIDATE uses etcd's codes and messages.
         """
         agreed = self.cluster_version or OLDEST_CLUSTER_VERSION
         major, minor = numbers(agreed)
@@ -486,7 +483,7 @@ class NodeService:
             self._write(log_records.ALARM, request.SerializeToString(), request, done)
 
     def hash(self, request: HashRequest, done: Done) -> None:
-        """Hash the whole store as it is."""
+        """Hash the current store."""
 
         def steps() -> Generator[None, None, bytes]:
             value, _, _ = yield from self._store.hash_kv_slices(0)
@@ -506,19 +503,19 @@ class NodeService:
         self._engine.add_job(steps(), done)
 
     async def snapshot(self) -> AsyncGenerator[tuple[bytes, int], None]:
-        """Yield this member's state as an etcd database file: pieces, and how many bytes of pages come after each.
+        """Yield this member's state as an etcd database file, in chunks, each with the number of bytes remaining.
 
-        The last piece is the SHA-256 of all before.
+        The last chunk is the SHA-256 of all preceding chunks, and is not counted.
         """
         stream = DatabaseStream(self._machine, limits.SNAPSHOT_PIECE_BYTES)
         while not stream.done:
             yield await outcome(self._engine.add_job, stream.piece()), stream.left_bytes
 
     def defragment(self, request: DefragmentRequest, done: Done) -> None:
-        """Rewrite the snapshot and drop the log before it; answers when that is durable."""
+        """Save a snapshot and truncate the log before it; respond once the snapshot is durable."""
 
         def saved(result: Result) -> None:
-            # As etcd's, the answer has no header.
+            # As in etcd, the response has no header.
             done(result if isinstance(result, KvError) else DefragmentResponse().SerializeToString())
 
         self._engine.request_snapshot(saved)
@@ -539,9 +536,9 @@ class NodeService:
             answer(None)
 
     def member_add(self, request: MemberAddRequest, done: Done, timeout_seconds: float | None = None) -> None:
-        """Make a place for a member, which joins by starting with these peer URLs."""
+        """Add a member, which then joins by starting with these peer URLs."""
         urls = valid_urls(request.peerURLs)
-        # The id is unique whatever came before: unlike the time, which etcd takes, chance never gives one twice.
+        # etcd salts the id with the time. A random salt stays unique even if the clock repeats.
         member_id = member_id_of(urls, str(self._rng.getrandbits(64)))
         member = Member(member_id, urls, is_learner=request.isLearner)
 
@@ -552,14 +549,14 @@ class NodeService:
         self._change_members(addition(member), respond, done, timeout_seconds)
 
     def member_remove(self, request: MemberRemoveRequest, done: Done, timeout_seconds: float | None = None) -> None:
-        """Remove a member; its process ends, and its id never comes back."""
+        """Remove a member. Its process exits, and its id is never reused."""
 
         def respond(members: list[MemberMessage]) -> bytes:
             return MemberRemoveResponse(header=self._cluster_header(), members=members).SerializeToString()
 
         def removed(result: Result) -> None:
             if isinstance(result, errors.StoppedError) and self._engine.knows_removed and self.member_id == request.ID:
-                # The leader hangs up on a member that it removed, so its answer does not come.
+                # The leader disconnects a removed member, so its response never arrives.
                 others = (one for one in self._machine.membership.members() if one.member_id != self.member_id)
                 result = respond([one.message() for one in others])
             done(result)
@@ -567,7 +564,7 @@ class NodeService:
         self._change_members(removal(request.ID), respond, removed, timeout_seconds)
 
     def member_update(self, request: MemberUpdateRequest, done: Done, timeout_seconds: float | None = None) -> None:
-        """Give a member other peer URLs."""
+        """Update a member's peer URLs."""
 
         def respond(members: list[MemberMessage]) -> bytes:
             return MemberUpdateResponse(header=self._cluster_header(), members=members).SerializeToString()
@@ -575,7 +572,7 @@ class NodeService:
         self._change_members(update(request.ID, valid_urls(request.peerURLs)), respond, done, timeout_seconds)
 
     def member_promote(self, request: MemberPromoteRequest, done: Done, timeout_seconds: float | None = None) -> None:
-        """Let a learner vote that has caught up."""
+        """Promote a learner that has caught up to a voter."""
 
         def respond(members: list[MemberMessage]) -> bytes:
             return MemberPromoteResponse(header=self._cluster_header(), members=members).SerializeToString()
@@ -598,7 +595,7 @@ class NodeService:
         self._engine.member_changes.request(change, changed, timeout_seconds)
 
     def healing_report(self, request: ReportRequest, done: Done) -> None:
-        """Report who is silent and what the cluster waits for; nothing if it does not heal itself."""
+        """Report unresponsive members and pending repairs. The response is empty if the cluster is not self-healing."""
         if not self._machine.membership.settings:
             done(b"")
         elif self._engine.raft.leader_id:
@@ -607,12 +604,12 @@ class NodeService:
             self._engine.answer(self.member_id, leader_calls.REPORT, b"", done)
 
     def resize(self, request: ResizeRequest, done: Done) -> None:
-        """Change how many voters a self-healing cluster should have."""
+        """Change the target number of voters of a self-healing cluster."""
 
         def ready(error: KvError | None) -> None:
             if error is None and not self._machine.membership.settings:
                 error = KvError(
-                    "kvserver: this cluster does not heal itself; run 'kvserver token create' on a member first",
+                    "kvserver: this cluster is not self-healing; run 'kvserver token create' on a member first",
                     errors.Code.FAILED_PRECONDITION,
                 )
             if error is None:
@@ -623,17 +620,17 @@ class NodeService:
         self._engine.read(ready)
 
     def move_leader(self, request: MoveLeaderRequest, done: Done) -> None:
-        """Hand leadership over to another voting member, if this one leads."""
+        """Transfer leadership to another voter. This member must be the leader."""
 
         def moved(result: Result) -> None:
-            # As etcd's, the answer has no header.
+            # As in etcd, the response has no header.
             done(result if isinstance(result, KvError) else MoveLeaderResponse().SerializeToString())
 
         self._engine.transfer_leadership(request.targetID, moved)
 
     @property
     def is_successor(self) -> bool:
-        """Whether this member is a spare that a gap among the voters waits for."""
+        """Whether this member is a spare that is about to fill a voter vacancy."""
         return self._engine.is_successor()
 
     def _members_changed(self) -> None:
@@ -642,18 +639,18 @@ class NodeService:
         self.is_restricted = self.is_learner or self.users.enabled
 
     def _cluster_header(self) -> ResponseHeader:
-        """Return the header of what is about members: it has no revision."""
+        """Return the header for membership responses, which has no revision."""
         return ResponseHeader(cluster_id=self.cluster_id, member_id=self.member_id, raft_term=self._headers.term)
 
     # -- users ----------------------------------------------------------------------------------------------------
 
     def change_auth(self, name: str, request: Message, done: Done) -> None:
-        """Change users, roles or whether they count.
+        """Change users or roles, or enable or disable authentication.
 
         Args:
-            name: the RPC, one of ``auth.changes.CHANGES``.
-            request: its request; a password in it is a hash.
-            done: the completion.
+            name: the RPC name, one of ``auth.changes.CHANGES``.
+            request: the request, with any password already hashed.
+            done: the completion callback.
         """
         raw = bytes((CHANGES[name].number,)) + request.SerializeToString()
         if knows_users(self.cluster_version):
@@ -669,26 +666,26 @@ class NodeService:
         self._engine.background_tasks.await_users(known)
 
     def log_in(self, user: str, digest: bytes, revision: int, done: Done) -> None:
-        """Have a token count for a user whose password was right.
+        """Register a token for a user whose password was verified.
 
         Args:
-            user: the user's name.
+            user: the user name.
             digest: the token's digest.
-            revision: the auth revision at which the password was checked.
-            done: the completion.
+            revision: the auth revision at which the password was verified.
+            done: the completion callback.
         """
         self._engine.propose(log_records.LOGIN, log_records.encode_login(digest, revision, user), None, done)
 
     def read_auth(self, done: Callable[[AuthStore | KvError], None]) -> None:
-        """Read users and roles, as they are on a majority of the members."""
+        """Read the users and roles linearizably."""
         self._engine.read(lambda error: done(self._machine.auth if error is None else error))
 
     def _auth_changed(self) -> None:
-        """Draw the consequences of changed users or roles, before anything more is applied."""
+        """Handle a change to users or roles, before the next entry is applied."""
         if self.users.enabled != (self._at_once is _NEVER_AT_ONCE):
             if self.users.enabled:
                 self._guard()
-                # What nobody's calls wait for was not judged, and will not be.
+                # Pending anonymous reads were never authorized, so fail them.
                 self._engine.fail_reads(EnabledMeanwhileError())
             else:
                 self._at_once = self._engine
@@ -704,9 +701,9 @@ class NodeService:
     def _propose_named(
         self, kind: bytes, raw: bytes, request: object, done: Done | None, caller: Caller | None = None
     ) -> None:
-        """Propose a write for a user, the one who asks if none is given; it is applied only if the user may.
+        """Propose a write on behalf of ``caller`` (default: the current caller). Permissions are checked on apply.
 
-        It is proposed again if users or roles have changed on the way: then it was refused for that alone.
+        The write is retried if it was rejected only because the auth revision changed while it was in flight.
         """
         caller = caller or asking.get()
         if caller is None:
@@ -741,7 +738,7 @@ class NodeService:
 
     @property
     def cluster_version(self) -> str:
-        """The version that the members agreed on; empty when there is none yet."""
+        """The cluster version, or an empty string if none is set yet."""
         return for_clients(self._machine.membership.cluster_version)
 
     @property
@@ -755,13 +752,13 @@ class NodeService:
         return self._engine.is_leaderless
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Call back, again and again, while there has been no leader for three election timeouts."""
+        """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""
         self._engine.leader.on_leaderless.append(callback)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:
-        """Return whether this member serves: no alarm but the excluded ones, and a leader unless serializable.
+        """Return whether this member is healthy: no alarms except ``exclude``, and a leader unless serializable.
 
-        The self-clearing space alarm does not count: a load balancer would cut off the workers that make room.
+        The self-clearing space alarm is ignored, or a load balancer would cut off the workers that free up space.
         """
         for alarm in self._machine.alarms(lasting_only=True):
             name = "NOSPACE" if alarm.alarm == NOSPACE else "CORRUPT"
@@ -776,10 +773,10 @@ class NodeService:
 
 
 def valid_urls(urls: Iterable[str]) -> tuple[str, ...]:
-    """Return peer URLs in order, each once.
+    """Return the peer URLs, sorted and deduplicated.
 
     Raises:
-        BadPeerUrlsError: there is none, or one is not a URL of a peer.
+        BadPeerUrlsError: the list is empty or contains an invalid URL.
     """
     try:
         valid = tuple(sorted({parse_url(url) for url in urls}))

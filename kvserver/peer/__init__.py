@@ -1,4 +1,4 @@
-"""Member to member: the peer port, the connections between members, and what goes over them."""
+"""The peer transport: the peer port, the connections between members, and their wire protocol."""
 
 from __future__ import annotations
 

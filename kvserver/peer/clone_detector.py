@@ -1,12 +1,13 @@
-"""Tells a clone of a member from that member after a restart or a move. A sans-I/O state machine.
+"""A sans-I/O state machine that distinguishes a cloned member from one that restarted or moved.
 
-Every process of a member draws a random *process id*, which both ends send when a connection opens. The process that
-this member's own connection leads to is the *incumbent*. Another process that calls under the same member id waits:
+Each process picks a random *process id*, which both ends send when a connection opens. The process at the end of this
+member's outgoing connection is the *incumbent*. Another process that connects with the same member id has to wait:
 
-- If the connection to the incumbent ends, the member has restarted or moved, and the caller is admitted.
-- If the incumbent answers a ping that was sent after the caller's first attempt, both run: the caller is a duplicate.
+- If the connection to the incumbent closes, the member has restarted or moved, and the caller is admitted.
+- If the incumbent responds to a ping sent after the caller's first attempt, both are running: the caller is a
+  duplicate.
 
-Addresses are not compared, and no timeout makes a caller a duplicate. Releases up to 0.3.0 send no process id.
+Addresses are not compared, and a timeout never marks a caller as a duplicate. Releases up to 0.3.0 send no process id.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from kvserver import limits
 
 
 class Verdict(Enum):
-    """What becomes of a process that calls."""
+    """The decision on a connecting process."""
 
     ADMIT = auto()
     RETRY = auto()
@@ -26,7 +27,7 @@ class Verdict(Enum):
 
 
 class Incumbent:
-    """The process at the other end of one connection; ``process_id`` is empty if it is unknown, or there is none."""
+    """The process at the other end of a connection. ``process_id`` is empty if it is unknown or not connected."""
 
     def __init__(self, process_id: str = "") -> None:
         self._process_id = process_id
@@ -34,11 +35,11 @@ class Incumbent:
         self._first_attempts: dict[str, float] = {}
 
     def answered(self, sent_at: float) -> None:
-        """Note the response to a ping that was sent at this time."""
+        """Record the response to a ping sent at ``sent_at``."""
         self._alive_at = max(self._alive_at, sent_at)
 
     def judge(self, process_id: str, now: float) -> Verdict:
-        """Return the verdict on a process that calls under the incumbent's member id."""
+        """Return the verdict on a process that connects with the incumbent's member id."""
         if not (process_id and self._process_id) or process_id == self._process_id:
             return Verdict.ADMIT
         if len(self._first_attempts) > limits.PEER_STRANGERS_MAX:

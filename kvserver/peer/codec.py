@@ -1,13 +1,13 @@
-"""The encoding between members: frames, Raft messages, questions and their answers.
+"""The peer wire format: frames, Raft messages, requests and responses.
 
-A *frame* is a small header (length, kind, CRC32-C of kind and payload) and its payload; frames follow each other on a
-connection. TCP's own checksum lets one in 65,536 damaged packets through, and what is damaged here would be replicated.
-Everything is little-endian. A Raft message does not carry who speaks to whom: a connection belongs to two members, and
-every message on the connection counts as theirs, whatever the message claims. Entries travel as in the log
-(``node.core.formats``), so a message with thousands of them costs a handful of C calls.
+A *frame* is a header (length, kind, CRC32-C of kind and payload) followed by the payload. The CRC is needed because
+TCP's checksum misses one in 65,536 corrupt packets, and corrupt data would be replicated. All integers are
+little-endian. Raft messages carry no sender or receiver: both are implied by the connection, so a message cannot claim
+other ids. Entries use the log's encoding (``node.core.log_records``), so a message with thousands of entries costs only
+a few C calls.
 
-What is read here comes from outside: lengths and counts are checked against what is there, nothing is allocated because
-a number says so, and whatever does not fit raises :class:`PeerProtocolError`. Sockets must not live here.
+All input is untrusted. Lengths and counts are checked against the available data, nothing is allocated based on a
+declared size, and malformed input raises :class:`PeerProtocolError`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from kvserver.node.core import log_records
 from kvserver.raft import ConfState, Entry, Message, MessageType, Snapshot
 
 PROTOCOL = "kvserver-peer/1"
-"""Name and version of what is described here, as the HTTP upgrade names it."""
+"""The protocol name and version, as sent in the HTTP Upgrade header."""
 
 MESSAGE = 1
 """A Raft message."""
 QUESTION = 2
-"""Number of the call, kind of the question, its argument."""
+"""The call number, the request kind and the payload."""
 ANSWER = 3
-"""Number of the call, the answer."""
+"""The call number and the response."""
 REFUSAL = 4
-"""Number of the call, the error's code and text."""
+"""The call number, the error code and the error message."""
 PING = 5
-"""Anything; it comes back as it is."""
+"""An arbitrary payload, echoed in the PONG."""
 PONG = 6
 CHUNK = 7
-"""A piece of a snapshot."""
+"""A snapshot chunk."""
 END = 8
-"""The end of a snapshot: how many chunks it had."""
+"""The end of a snapshot, with its chunk count."""
 DONE = 9
 """The snapshot is durable at the receiver."""
 
@@ -48,9 +48,9 @@ _KINDS = frozenset(range(MESSAGE, DONE + 1))
 HEADER = struct.Struct("<IBI")  # payload bytes, kind, CRC of the payload
 _MESSAGE = struct.Struct("<BBQQQQQI")  # type, flags, term, index, log term, commit, reject hint, context bytes
 _LENGTH = struct.Struct("<I")
-_CALL = struct.Struct("<QB")  # number, kind of question or code of error
-_ANSWER = struct.Struct("<Q")  # number
-_SNAPSHOT = struct.Struct("<QQBIIII")  # index, term, leaves by itself, counts of the four lists of ids
+_CALL = struct.Struct("<QB")  # call number, request kind or error code
+_ANSWER = struct.Struct("<Q")  # call number
+_SNAPSHOT = struct.Struct("<QQBIIII")  # index, term, auto_leave, lengths of the four id lists
 
 _REJECT, _FORCE, _HAS_SNAPSHOT = 1, 2, 4
 _TYPES = {int(kind): kind for kind in MessageType}
@@ -58,38 +58,38 @@ _ERRORS = {(error.code, error.message): error for error in ProtocolError.TABLE}
 
 
 class PeerProtocolError(Exception):
-    """Bytes that no member of this protocol version sends; the connection they came over is of no use any more."""
+    """A peer sent data that violates the protocol. The connection must be closed."""
 
 
 def encode_frame(kind: int, payload: bytes) -> bytes:
-    """Put a payload into a frame."""
+    """Encode a payload as a frame."""
     return HEADER.pack(len(payload), kind, extend(kind, payload)) + payload
 
 
 def check_header(length: int, kind: int, bytes_max: int = limits.PEER_FRAME_BYTES_MAX) -> None:
-    """Check what a frame's header says before anything is read for it.
+    """Validate a frame header before reading its payload.
 
     Raises:
-        PeerProtocolError: the kind is unknown, or the payload larger than any may be.
+        PeerProtocolError: the kind is unknown or the payload is too large.
     """
     if kind not in _KINDS:
-        raise PeerProtocolError(f"a frame is of unknown kind {kind}")
+        raise PeerProtocolError(f"unknown frame kind {kind}")
     if length > bytes_max:
-        raise PeerProtocolError(f"a frame claims {length} bytes; at most {bytes_max} are allowed")
+        raise PeerProtocolError(f"frame of {length} bytes exceeds the limit of {bytes_max}")
 
 
 def check_payload(kind: int, payload: bytes, crc: int) -> None:
-    """Check a payload against its header.
+    """Verify a payload's checksum.
 
     Raises:
-        PeerProtocolError: it was damaged on its way.
+        PeerProtocolError: the checksum does not match.
     """
     if extend(kind, payload) != crc:
-        raise PeerProtocolError(f"a frame of {len(payload)} bytes was damaged on its way: its checksum differs")
+        raise PeerProtocolError(f"checksum mismatch in a frame of {len(payload)} bytes")
 
 
 class FrameReader:
-    """Cuts what a connection brings into frames. Hot: every byte between members goes through it."""
+    """Splits a byte stream into frames. Hot: all peer traffic passes through it."""
 
     __slots__ = ("_bytes_max", "_held", "_held_bytes", "_needed")
 
@@ -100,10 +100,10 @@ class FrameReader:
         self._needed = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
-        """Take what was read; return the (kind, payload) of each frame that is complete now.
+        """Consume received bytes and return the (kind, payload) of each completed frame.
 
         Raises:
-            PeerProtocolError: a frame is of unknown kind, larger than any may be, or damaged.
+            PeerProtocolError: a frame has an unknown kind, is too large, or is corrupt.
         """
         held = self._held
         if held:
@@ -138,9 +138,9 @@ class FrameReader:
 
 
 class MessageEncoder:
-    """Writes Raft messages as frames. Hot: two or more for every batch of writes (benchmark ``put``, three members).
+    """Encodes Raft messages as frames. Hot: two or more per batch of writes (benchmark ``put``, three members).
 
-    The same entries go to every follower, so the last ones are remembered in their encoded form.
+    Every follower gets the same entries, so the last encoded entries are cached.
     """
 
     __slots__ = ("_count", "_encoded", "_first", "_last")
@@ -152,7 +152,7 @@ class MessageEncoder:
         self._encoded = b""
 
     def encode(self, message: Message) -> bytes:
-        """Return a message as a frame."""
+        """Encode a message as a frame."""
         context = message.context
         rest = context
         flags = 0
@@ -195,12 +195,12 @@ class MessageEncoder:
 
 
 def decode_message(payload: bytes, from_id: int, to_id: int) -> Message:
-    """Read a Raft message that one member sent to another.
+    """Decode a Raft message received from a peer.
 
-    Proposed entries come with an index, which counts from 0 and means nothing.
+    The indexes of proposed entries start at 0 and are meaningless.
 
     Raises:
-        PeerProtocolError: it is not one.
+        PeerProtocolError: the message is malformed.
     """
     try:
         number, flags, term, index, log_term, commit, hint, context_bytes = _MESSAGE.unpack_from(payload)
@@ -217,13 +217,13 @@ def decode_message(payload: bytes, from_id: int, to_id: int) -> Message:
             encoded, position = _take(payload, position)
             entries += log_records.decode_entries(encoded)
     except KeyError as error:
-        raise PeerProtocolError(f"a Raft message is of unknown type {error}") from error
+        raise PeerProtocolError(f"unknown type of Raft message: {error}") from error
     except struct.error as error:
-        raise PeerProtocolError(f"a Raft message of {len(payload)} bytes is cut off: {error}") from error
+        raise PeerProtocolError(f"truncated Raft message of {len(payload)} bytes: {error}") from error
     except log_records.RecordError as error:
-        raise PeerProtocolError(f"a Raft message holds damaged entries: {error}") from error
+        raise PeerProtocolError(f"Raft message contains damaged entries: {error}") from error
     if position != size or flags > _REJECT | _FORCE | _HAS_SNAPSHOT:
-        raise PeerProtocolError(f"a Raft message of {size} bytes does not hold what its header says")
+        raise PeerProtocolError(f"Raft message of {size} bytes does not match its header")
     return Message(
         kind,
         to_id,
@@ -242,7 +242,7 @@ def decode_message(payload: bytes, from_id: int, to_id: int) -> Message:
 
 
 def _take(payload: bytes, position: int) -> tuple[bytes, int]:
-    """Return the piece with a length before it at a position, and where it ends."""
+    """Return the length-prefixed field at ``position``, and its end offset."""
     (length,) = _LENGTH.unpack_from(payload, position)
     start = position + _LENGTH.size
     return payload[start : start + length], start + length
@@ -270,35 +270,35 @@ def _decode_snapshot(payload: bytes) -> Snapshot:
 
 
 def encode_question(number: int, kind: int, payload: bytes) -> bytes:
-    """Put a question into a frame."""
+    """Encode a request as a frame."""
     return encode_frame(QUESTION, _CALL.pack(number, kind) + payload)
 
 
 def decode_question(payload: bytes) -> tuple[int, int, bytes]:
-    """Read the number of the call, the kind of the question and its argument.
+    """Decode a request into its call number, kind and payload.
 
     Raises:
-        PeerProtocolError: it is too short.
+        PeerProtocolError: the request is truncated.
     """
     try:
         number, kind = _CALL.unpack_from(payload)
     except struct.error as error:
-        raise PeerProtocolError(f"a question has {len(payload)} bytes only") from error
+        raise PeerProtocolError(f"truncated request of {len(payload)} bytes") from error
     return number, kind, payload[_CALL.size :]
 
 
 def encode_answer(number: int, result: bytes | KvError) -> bytes:
-    """Put the answer to a question, or why there is none, into a frame."""
+    """Encode a response or an error as a frame."""
     if isinstance(result, KvError):
         return encode_frame(REFUSAL, _CALL.pack(number, result.code) + result.message.encode())
     return encode_frame(ANSWER, _ANSWER.pack(number) + result)
 
 
 def decode_answer(kind: int, payload: bytes) -> tuple[int, bytes | KvError]:
-    """Read the number of the call and what came of it; an error of the protocol comes back as its own class.
+    """Decode a response into its call number and result. Known protocol errors are restored to their own class.
 
     Raises:
-        PeerProtocolError: it is too short, or not text where text belongs.
+        PeerProtocolError: the response is truncated, or its error message is not UTF-8.
     """
     try:
         if kind == ANSWER:
@@ -307,6 +307,6 @@ def decode_answer(kind: int, payload: bytes) -> tuple[int, bytes | KvError]:
         number, code = _CALL.unpack_from(payload)
         message = payload[_CALL.size :].decode()
     except (struct.error, UnicodeDecodeError) as error:
-        raise PeerProtocolError(f"an answer of {len(payload)} bytes cannot be read: {error}") from error
+        raise PeerProtocolError(f"cannot decode a response of {len(payload)} bytes: {error}") from error
     known = _ERRORS.get((code, message))
     return number, known() if known is not None else KvError(message, code if code <= Code.UNAUTHENTICATED else None)

@@ -1,10 +1,10 @@
-"""One connection between two members, once HTTP has handed it over: frames on the bare socket.
+"""A peer connection after the HTTP upgrade: frames on a raw socket.
 
-What is written goes to the socket in the very call, not at the end of the loop's pass: a leader's appends have to be
-under way before the same thread waits for its own disk. What the socket does not take is queued up to a bound; the
-caller learns when something does not fit.
+Writes go to the socket immediately, not at the end of the loop iteration, because a leader's appends must be sent
+before the same thread blocks on its own disk. Data that the socket does not accept is buffered up to a limit, and the
+caller is notified if it does not fit.
 
-States: *open* -> *lost*, once, told in a later callback. A connection never comes back; who wants another dials again.
+States: *open* -> *lost*, reported once in a later callback. A connection never reconnects: its owner dials a new one.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ log = logging.getLogger(__name__)
 _READ_BYTES = 256 * 1024
 
 OnFrames = Callable[[Sequence[tuple[int, bytes]]], None]
-"""Takes the (kind, payload) of all frames that one read completed; a PeerProtocolError cuts the connection."""
+"""Receives the (kind, payload) of all frames completed by one read. A PeerProtocolError closes the connection."""
 
 
 class Connection:
     """Frames over a connected, non-blocking socket. Hot: see ``codec.MessageEncoder``.
 
     Args:
-        sock: the socket; closed at the end.
-        on_frames: takes what comes.
-        on_lost: told once, in a callback of its own, why the connection ended.
+        sock: the socket, closed with the connection.
+        on_frames: called with received frames.
+        on_lost: called once, in a separate callback, with the reason the connection closed.
     """
 
     __slots__ = (
@@ -67,13 +67,13 @@ class Connection:
 
     @property
     def is_backed_up(self) -> bool:
-        """Whether bytes wait because the other side does not take them."""
+        """Whether the send buffer holds data that the peer has not accepted yet."""
         return bool(self._unsent)
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> bool:
-        """Send at once what the socket takes, and queue the rest; False if that does not fit: then nothing is sent."""
+        """Send data now and buffer the remainder. Return False, sending nothing, if the buffer is full."""
         if self._posted:
             self._flush_posted()
         if not self.is_open:
@@ -97,9 +97,9 @@ class Connection:
         return True
 
     def post(self, data: bytes) -> None:
-        """Send together with all else that is posted in this pass of the loop.
+        """Send data in one batch with everything else posted in this loop iteration.
 
-        What does not fit ends the connection: somebody waits for it.
+        If the buffer is full, the connection is closed, because a caller is waiting for the data.
         """
         if not self._posted:
             self._loop.call_soon(self._flush_posted)
@@ -108,7 +108,7 @@ class Connection:
     def _flush_posted(self) -> None:
         posted, self._posted = self._posted, []
         if posted and self.is_open and not self.write(b"".join(posted)):
-            self.close("the other member does not read")
+            self.close("the peer is not reading")
 
     def _queue(self, data: memoryview) -> None:
         self._unsent.append(data)
@@ -152,15 +152,15 @@ class Connection:
             if frames:
                 self._on_frames(frames)
         except PeerProtocolError as error:
-            self.close(f"cut off: {error}")
+            self.close(f"protocol error: {error}")
         except Exception:
-            log.exception("what another member sent could not be taken")
-            self.close("cut off after an internal error")
+            log.exception("failed to process data from a peer")
+            self.close("closed after an internal error")
 
-    # -- end ------------------------------------------------------------------------------------------------------
+    # -- closing --------------------------------------------------------------------------------------------------
 
     def close(self, reason: str) -> None:
-        """End the connection; nothing is read or sent any more."""
+        """Close the connection, discarding unsent data."""
         if not self.is_open:
             return
         self.is_open = False

@@ -1,4 +1,4 @@
-"""The calling side of HTTP between members: requests to a peer port, one of which may become a connection of frames."""
+"""The HTTP client for peer ports: plain requests, and upgrades to the frame protocol."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kvserver.security.handshake_errors import describe_handshake_error
 
 
 class UnreachableError(Exception):
-    """Nobody answers at a peer URL, or not as a member does; names the URL.
+    """A peer URL did not respond, or did not respond like a member. The message includes the URL.
 
     Attributes:
-        is_refused: the machine answered, but nobody listens there.
+        is_refused: whether the host refused the connection, meaning that nothing listens on the port.
     """
 
     def __init__(self, reason: str, cause: BaseException | None = None) -> None:
@@ -32,12 +32,12 @@ class UnreachableError(Exception):
 
 
 class Answer(HTTPMessageDelegate):
-    """The answer to one request.
+    """An HTTP response.
 
     Attributes:
-        status: the HTTP status; 0 if none came.
-        headers: the headers.
-        stream: the connection, ours from now on, if the other side agreed to upgrade it.
+        status: the HTTP status, or 0 if none was received.
+        headers: the response headers.
+        stream: the detached connection, if the peer accepted the upgrade.
     """
 
     def __init__(self, connection: HTTP1Connection) -> None:
@@ -53,7 +53,7 @@ class Answer(HTTPMessageDelegate):
         return b"".join(self._body)
 
     def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
-        """Take the head."""
+        """Handle the start line and headers."""
         assert isinstance(start_line, ResponseStartLine)
         self.status = start_line.code
         self.headers = headers
@@ -61,21 +61,21 @@ class Answer(HTTPMessageDelegate):
             self.stream = self._connection.detach()
 
     def data_received(self, chunk: bytes) -> None:
-        """Take a piece of the body; its size is limited by the connection."""
+        """Buffer a chunk of the body. The connection limits the total size."""
         self._body.append(chunk)
 
 
 async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> Answer:
-    """Make a GET request to a peer port.
+    """Send a GET request to a peer port.
 
     Args:
-        url: the port's.
-        path: what is asked for.
-        headers: the request's.
-        credentials: of the members' side, for an encrypted port.
+        url: the peer URL.
+        path: the request path.
+        headers: the request headers.
+        credentials: the peer TLS credentials.
 
     Raises:
-        UnreachableError: there is no answer in time.
+        UnreachableError: the request failed or timed out.
     """
     try:
         async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
@@ -86,7 +86,7 @@ async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Cred
                 stream.close()
                 raise
     except TimeoutError as error:
-        raise UnreachableError(f"{url}: no answer within {limits.PEER_DIAL_SECONDS:g} s") from error
+        raise UnreachableError(f"{url}: no response within {limits.PEER_DIAL_SECONDS:g} s") from error
     except StreamClosedError as error:
         cause = error.real_error
         reason = describe_handshake_error(cause) if isinstance(cause, OSError) else "the connection was closed"
@@ -98,7 +98,7 @@ async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Cred
     if answer.stream is None:
         stream.close()
     if not answer.status:
-        raise UnreachableError(f"{url}: the answer is not HTTP")
+        raise UnreachableError(f"{url}: the response is not HTTP")
     return answer
 
 
@@ -134,24 +134,24 @@ async def _exchange(stream: IOStream, url: str, path: str, headers: Mapping[str,
 
 
 class Upgraded(NamedTuple):
-    """A connection of frames, and the process at its other end; 0.3.0 names none."""
+    """An upgraded connection and the peer's process id, which 0.3.0 does not send."""
 
     stream: IOStream
     process_id: str
 
 
 async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> Upgraded:
-    """Open a connection of frames to a member.
+    """Connect to a member and upgrade the connection to the frame protocol.
 
     Raises:
-        UnreachableError: there is no answer in time.
-        RefusedError: the member does not want it.
+        UnreachableError: the request failed or timed out.
+        RefusedError: the member rejected the connection.
     """
     answer = await ask(url, path, headers, credentials)
     if answer.stream is None:
         reason = answer.body.decode(errors="replace").strip() or f"HTTP status {answer.status}"
         if CLUSTER_HEADER not in answer.headers:
-            raise UnreachableError(f"{url}: {reason}")  # a port that is encrypted now, or something else than a member
+            raise UnreachableError(f"{url}: {reason}")  # the port now uses TLS, or is not a member's
         if answer.status == RETRY:
             raise UnreachableError(f"{url}: {reason}")
         raise RefusedError(answer.status, reason)
@@ -159,10 +159,10 @@ async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: 
 
 
 def take_socket(stream: IOStream) -> socket.socket:
-    """Return the socket of a stream that has nothing left to read or write, and close the stream.
+    """Detach the socket from an idle stream, and close the stream.
 
     Raises:
-        StreamClosedError: the other side has closed it, which an idle stream notices in any turn of the loop.
+        StreamClosedError: the peer has closed the stream, which can be detected in any loop iteration.
     """
     if stream.closed():
         raise StreamClosedError(real_error=stream.error)

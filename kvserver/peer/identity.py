@@ -1,7 +1,7 @@
-"""The identity of a member: the headers that it sends when it connects to another member, and how that one checks them.
+"""The peer handshake: the identity headers that a connecting member sends, and their validation.
 
-The names of the headers are etcd's, and so are the status codes of the refusals. What a refusal says stands in the log
-of both sides: nearly always an operator has mixed up two clusters, or restored one member from another's data.
+Header names and rejection status codes follow etcd. Both sides log the reason for a rejection, because it nearly always
+means that an operator mixed up two clusters or restored one member from another's data.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from kvserver.raft import Acknowledged
 from kvserver.version import PEER_VERSION
 
 MESSAGES_PATH = "/kvserver/messages"
-"""Where a connection for messages and questions begins."""
+"""The upgrade path for Raft messages and requests."""
 SNAPSHOTS_PATH = "/kvserver/snapshots"
-"""Where a connection for one snapshot begins."""
+"""The upgrade path for a snapshot transfer."""
 
 CLUSTER_HEADER = "X-Etcd-Cluster-ID"
 PROCESS_HEADER = "X-Server-Process"
@@ -28,18 +28,18 @@ _FROM, _TO, _URLS, _VERSION = "X-Server-From", "X-Raft-To", "X-PeerURLs", "X-Ser
 GONE = 410
 """Status for a member that was removed from the cluster."""
 DUPLICATE = 409
-"""Status for a process whose member id another one runs under; see ``incumbent``."""
+"""Status for a process whose member id is used by another process; see ``clone_detector``."""
 RETRY = 503
-"""Status for a process that may still turn out to be such a one."""
+"""Status for a process that may still turn out to be a duplicate."""
 
 _NOTHING = Acknowledged()
 
 
 class RefusedError(Exception):
-    """Another member does not talk to this one; says why.
+    """A peer rejected this member's connection. The message gives the reason.
 
     Attributes:
-        status: the HTTP status of the refusal.
+        status: the HTTP status of the rejection.
     """
 
     def __init__(self, status: int, reason: str) -> None:
@@ -53,23 +53,23 @@ class Caller(NamedTuple):
     member_id: int
     peer_urls: tuple[str, ...]
     release: str
-    """The etcd release that it follows, and its data format."""
+    """The etcd release that the caller is compatible with, and its data format."""
     process_id: str
     acknowledged: Acknowledged
-    """What it has witnessed of the member that it calls."""
+    """The durable state that the caller has seen this member acknowledge."""
 
 
 class Identity(NamedTuple):
-    """The ids by which other members know this one, and the checks of theirs."""
+    """This member's identity towards its peers. It builds handshake headers and validates those of peers."""
 
     cluster_id: int
     member_id: int
     peer_urls: tuple[str, ...]
     process_id: str = ""
-    """Random, and new at each start: tells two processes with one member id apart."""
+    """A random id, regenerated at each start, that distinguishes two processes with the same member id."""
 
     def headers(self, to_id: int, acknowledged: Acknowledged = _NOTHING) -> dict[str, str]:
-        """Return the headers of an upgrade to a member, of which this one has witnessed ``acknowledged``."""
+        """Return the upgrade headers for a peer. ``acknowledged`` is the durable state that the peer has reported."""
         return {
             "Connection": "Upgrade",
             "Upgrade": PROTOCOL,
@@ -83,19 +83,19 @@ class Identity(NamedTuple):
         }
 
     def check(self, headers: Mapping[str, str], is_removed: Callable[[int], bool], agreed: str) -> Caller:
-        """Check an upgrade request's headers; return the member that wants to connect.
+        """Validate the headers of an upgrade request, and return the connecting member.
 
         Args:
-            headers: the request's.
-            is_removed: whether a member was removed from the cluster.
-            agreed: the cluster version; empty when there is none yet.
+            headers: the request headers.
+            is_removed: returns whether a member was removed from the cluster.
+            agreed: the cluster version, or empty if none is set yet.
 
         Raises:
-            RefusedError: it is not of this cluster, or speaks another protocol.
+            RefusedError: the caller is not a member of this cluster, or uses another protocol.
         """
         protocol = headers.get("Upgrade", "")
         if protocol != PROTOCOL:
-            raise RefusedError(426, f"this member speaks {PROTOCOL}, not {protocol or 'plain HTTP'}, to other members")
+            raise RefusedError(426, f"this member's peer protocol is {PROTOCOL}, not {protocol or 'plain HTTP'}")
         cluster_id, from_id, to_id = (_id_of(headers, name) for name in (CLUSTER_HEADER, _FROM, _TO))
         if cluster_id != self.cluster_id:
             raise RefusedError(
@@ -104,7 +104,7 @@ class Identity(NamedTuple):
                 f"{self.cluster_id:x}; check --initial-cluster and --initial-cluster-token of both",
             )
         process_id = headers.get(PROCESS_HEADER, "")
-        # Its own call reaches a member that has taken over the address of another one.
+        # A member that has taken over a peer's address can end up dialling itself.
         if from_id == self.member_id and (to_id == from_id or process_id != self.process_id):
             raise RefusedError(
                 412, f"two members run with the ID {from_id:x}: stop one of them; data directories cannot be copied"
@@ -129,8 +129,8 @@ class Identity(NamedTuple):
         if too_old:
             raise RefusedError(
                 412,
-                f"member {from_id:x} speaks version {release}, and the cluster has agreed on {agreed}, which all its "
-                "members understood: start it with the release that the others run",
+                f"member {from_id:x} runs version {release}, but the cluster has agreed on {agreed}, which "
+                "all its members support: start it with the same release as the others",
             )
         return Caller(from_id, urls, release, process_id, _acknowledged_of(headers))
 
@@ -151,5 +151,5 @@ def _id_of(headers: Mapping[str, str], name: str) -> int:
     except ValueError:
         raise RefusedError(400, f"{name}: expected a hexadecimal ID, found {text[:40]!r}") from None
     if not 0 < number < 1 << 64:
-        raise RefusedError(400, f"{name}: {text[:40]} is no 64-bit ID")
+        raise RefusedError(400, f"{name}: {text[:40]} is not a 64-bit ID")
     return number

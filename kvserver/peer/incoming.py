@@ -1,4 +1,4 @@
-"""The receiving end of a connection that another member opened: Raft messages, questions, pings."""
+"""The receiving end of a peer connection: Raft messages, requests and pings."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from kvserver.raft import Message
 
 
 class Incoming:
-    """A connection that another member opened to this one. Hot: see ``codec.MessageEncoder``.
+    """A connection that a peer opened to this member. Hot: see ``codec.MessageEncoder``.
 
     Args:
-        sock: the connection.
-        from_id: the member at its other end.
-        process_id: that member's process.
-        to_id: this member.
-        receiver: gets the messages and questions.
-        on_lost: told once why it ended.
+        sock: the connected socket.
+        from_id: the peer's member id.
+        process_id: the peer's process id.
+        to_id: this member's id.
+        receiver: handles the messages and requests.
+        on_lost: called once with the reason the connection closed.
     """
 
     __slots__ = ("_connection", "_receiver", "_seen_bytes", "_silent_checks", "from_id", "process_id", "to_id")
@@ -52,19 +52,19 @@ class Incoming:
         return self._connection.bytes_received
 
     def check(self) -> None:
-        """Give the connection up if nothing came for several checks: its other end pings at every one."""
+        """Close the connection if it has been idle for several checks. The peer pings once per check interval."""
         received = self._connection.bytes_received
         self._silent_checks = self._silent_checks + 1 if received == self._seen_bytes else 0
         self._seen_bytes = received
         if self._silent_checks > 2 * limits.PEER_PINGS_LOST_MAX:
-            self.close("nothing comes any more")
+            self.close("idle timeout")
 
     def close(self, reason: str) -> None:
-        """End it."""
+        """Close the connection."""
         self._connection.close(reason)
 
     def _take(self, frames: Sequence[tuple[int, bytes]]) -> None:
-        """Take what one read brought; its Raft messages go on together."""
+        """Handle the frames of one read. Raft messages are delivered as one batch."""
         messages: list[Message] = []
         for kind, payload in frames:
             if kind == codec.MESSAGE:
@@ -75,13 +75,13 @@ class Incoming:
             elif kind == codec.PING:
                 self._connection.post(codec.encode_frame(codec.PONG, payload))
             else:
-                raise PeerProtocolError(f"a frame of kind {kind} where messages and questions belong")
+                raise PeerProtocolError(f"unexpected frame of kind {kind}: expected a message or a request")
         if messages:
             self._receiver.step(messages)
 
     def _answer(self, number: int) -> Done:
         def done(result: Result) -> None:
-            if self._connection.is_open:  # else the other side has given the question up already
+            if self._connection.is_open:  # otherwise the peer has already abandoned the request
                 answer = result if isinstance(result, KvError) else whole(result)
                 self._connection.post(codec.encode_answer(number, answer))
 

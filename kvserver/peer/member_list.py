@@ -1,4 +1,4 @@
-"""Asks the members of a running cluster who belongs to it: the question of a member that has no log yet."""
+"""Fetches the member list of a running cluster, for a member that has no log yet."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ log = logging.getLogger("kvserver.peer.survey")
 
 
 async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Credentials) -> ClusterView | None:
-    """Ask all URLs at once; return what the first one says that knows a cluster, None if none does in time."""
+    """Query all URLs concurrently; return the first cluster view received, or None if none arrives in time."""
     if not urls:
         return None
     tasks = [asyncio.create_task(_fetch(url, credentials)) for url in urls]
@@ -25,7 +25,7 @@ async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Crede
             if view is not None:
                 return view
     except TimeoutError:
-        log.info("no member answered within %g s who belongs to the cluster", seconds_max)
+        log.info("no peer returned the member list within %g s", seconds_max)
     finally:
         for task in tasks:
             task.cancel()
@@ -38,5 +38,5 @@ async def _fetch(url: str, credentials: Credentials) -> ClusterView | None:
         answer = await ask(url, "/members", {}, credentials)
         return decode_view(answer.body, answer.headers.get(CLUSTER_HEADER, ""))
     except (UnreachableError, ValueError) as error:
-        log.info("%s does not say who belongs to the cluster: %s", url, error)
+        log.info("could not fetch the member list from %s: %s", url, error)
         return None

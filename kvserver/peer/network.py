@@ -1,17 +1,17 @@
-"""The network of one member: the peer port, a way to each other member, and what comes from them.
+"""One member's peer network: the peer port, and the outgoing and incoming connection of each peer.
 
     network = Network(config.peer_listen_urls, clock=clock, rng=rng)
-    network.bind()                          # the ports are taken, nothing is accepted yet
-    network.start(identity, receiver, ...)  # others can connect, and are connected to as ``set_peers`` names them
+    network.bind()                          # binds the ports, but does not accept yet
+    network.start(identity, receiver, ...)  # accepts connections, and dials the peers given to ``set_peers``
     await network.stop()
 
-The network implements :class:`kvserver.node.core.transport.Transport`. Between two members there are two connections;
-each carries the messages and questions of the member that opened it. A snapshot transfer has a connection of its own. A
-member may connect that this one does not know yet, because this one lags behind the membership change. The newcomer is
-answered at the peer URLs that it names, or it could never bring this member up to date.
+Implements :class:`kvserver.node.core.transport.Transport`. Each pair of members has two connections, each carrying the
+messages and requests of the member that opened it. Snapshot transfers use separate connections. An unknown member may
+connect if this member has not applied the membership change yet. It is dialled back at the peer URLs that it
+advertises, because otherwise it could never bring this member up to date.
 
-The request that opens a connection also exposes copied disks. It says what the caller has witnessed of the callee,
-which is fenced if it has less, and which process calls, so that both connections lead to the same one (``incumbent``).
+The handshake also detects copied disks. It carries the state that the callee has acknowledged, and the callee is fenced
+if it now has less. Its process id ensures that both connections lead to the same process (``clone_detector``).
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ log = logging.getLogger(__name__)
 
 
 class Network:
-    """The connections between this member and the others: Raft messages, questions, answers and snapshots.
+    """The connections between this member and its peers: Raft messages, requests, responses and snapshots.
 
     Args:
-        listen_urls: where others connect.
-        credentials: of the members' side; by default the system's authorities count for encrypted ports of others.
-        clock: monotonic time.
-        rng: jitter of reconnecting.
-        reuse_port: set SO_REUSEPORT.
-        join: takes the connections of machines with a join token.
+        listen_urls: the peer URLs to listen on.
+        credentials: the peer TLS credentials. By default, peers are verified against the system's CAs.
+        clock: the monotonic clock.
+        rng: the source of reconnect jitter.
+        reuse_port: whether to set SO_REUSEPORT.
+        join: handles connections from machines with a join token.
     """
 
     def __init__(
@@ -90,15 +90,15 @@ class Network:
         self._pinger: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """Where it listens: a port 0 is replaced by the real one."""
+        """The listen URLs, with port 0 replaced by the bound port."""
         return self._port.urls
 
     def bind(self) -> None:
-        """Take the ports.
+        """Bind the ports.
 
         Raises:
             ListenError: a URL cannot be bound.
@@ -114,16 +114,16 @@ class Network:
         is_removed: Callable[[int], bool] = lambda member_id: False,
         on_removed: Callable[[], None] = lambda: None,
     ) -> None:
-        """Begin to accept and to connect.
+        """Start accepting connections and dialling peers.
 
         Args:
-            identity: who this member is.
-            receiver: gets what others send.
-            pages: what the port tells anybody.
-            is_removed: whether a member was removed from the cluster.
-            on_removed: called when another member says that this one was.
+            identity: this member's identity.
+            receiver: handles incoming messages, requests and snapshots.
+            pages: the public HTTP endpoints of the peer port.
+            is_removed: returns whether a member was removed from the cluster.
+            on_removed: called when a peer reports that this member was removed.
         """
-        # Not from the injected generator, which two processes may have seeded alike.
+        # Not from the injected generator, because two processes may use the same seed.
         self._identity = identity = identity._replace(process_id=secrets.token_hex(8))
         self._receiver = receiver
         self._is_removed = is_removed
@@ -134,13 +134,13 @@ class Network:
         self._connect()
 
     async def stop(self) -> None:
-        """End all connections; safe to call when it was not started."""
+        """Close all connections. Safe to call if the network was never started."""
         if self._pinger is not None:
             self._pinger.cancel()
         for outgoing in self._outgoing.values():
             outgoing.close()
         for incoming in list(self._incoming.values()):
-            incoming.close("this member stops")
+            incoming.close("this member is stopping")
         self._named = {}
         self._outgoing.clear()
         tasks = list(self._snapshots)
@@ -154,24 +154,24 @@ class Network:
     # -- Transport ------------------------------------------------------------------------------------------------
 
     def set_peers(self, peers: Mapping[int, tuple[str, ...]]) -> None:
-        """Say who the others are; see ``Transport``."""
+        """Set the peers; see ``Transport``."""
         for member_id in list(self._outgoing):
-            # One that only connected to us stays: the change that adds it may be still to come.
+            # Keep a peer known only from its incoming connection: the change that adds it may not be applied yet.
             if member_id not in peers and (member_id in self._named or self._is_removed(member_id)):
                 self._outgoing.pop(member_id).close()
         self._named = dict(peers)
         for member_id, incoming in list(self._incoming.items()):
             if self._is_removed(member_id):
-                incoming.close("removed from the cluster")  # it dials again, and is told so
+                incoming.close("removed from the cluster")  # it redials and gets 410 Gone
         if self._identity is not None:
             self._connect()
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send Raft messages; see ``Transport``. They are on their way when this returns."""
+        """Send Raft messages immediately; see ``Transport``."""
         if self._news:
             for message in messages:
                 if message.type is MessageType.APPEND:
-                    self._news.pop(message.to_id, None)  # this one says it too
+                    self._news.pop(message.to_id, None)  # this append carries the commit index too
         encode = self._encoder.encode
         if len(messages) == 1:
             message = messages[0]
@@ -184,7 +184,7 @@ class Network:
             self._write(member_id, b"".join(ours))
 
     def send_soon(self, messages: Sequence[Message]) -> None:
-        """Send news of commits, alone if nothing else goes to the same members within a moment; see ``Transport``."""
+        """Send commit updates after a short delay, unless another append supersedes them; see ``Transport``."""
         if not self._news:
             self._news_due = self._loop.time() + limits.PEER_NEWS_SECONDS
             if self._news_timer is None:
@@ -194,7 +194,7 @@ class Network:
 
     def _send_news(self) -> None:
         self._news_timer = None
-        if self._news and self._loop.time() < self._news_due:  # those that it was set for went along with entries
+        if self._news and self._loop.time() < self._news_due:  # the updates it was set for were superseded
             self._news_timer = self._loop.call_at(self._news_due, self._send_news)
             return
         news, self._news = self._news, {}
@@ -202,11 +202,11 @@ class Network:
             self.send(list(news.values()))
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
-        """Stream a state beside the messages; see ``Transport``."""
+        """Stream a snapshot on a separate connection; see ``Transport``."""
         self._keep(self._send_snapshot(message, chunks, done))
 
     def call(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Ask another member something; see ``Transport``."""
+        """Send a request to a peer; see ``Transport``."""
         outgoing = self._outgoing.get(member_id)
         if outgoing is None:
             done(NotAskedError())
@@ -214,23 +214,23 @@ class Network:
             outgoing.call(kind, payload, done)
 
     def try_also(self, member_id: int, urls: tuple[str, ...]) -> None:
-        """Dial a member at these URLs too, unless it is connected: it says that it runs there."""
+        """Also dial a disconnected peer at the URLs that it advertises."""
         if (outgoing := self._outgoing.get(member_id)) is not None:
             outgoing.try_also(urls)
             outgoing.hurry()
 
     def release_of(self, member_id: int) -> str:
-        """Return the release that a member ran when it last connected; empty if it never did."""
+        """Return the release that a peer ran when it last connected, or an empty string if it never connected."""
         return self._releases.get(member_id, "")
 
-    # -- going out ------------------------------------------------------------------------------------------------
+    # -- outgoing -------------------------------------------------------------------------------------------------
 
     def _write(self, member_id: int, frames: bytes) -> None:
         outgoing = self._outgoing.get(member_id)
         if outgoing is not None and outgoing.write(frames):
             return
         if not self._unreachable:
-            self._loop.call_soon(self._report_unreachable)  # not now: the node is in the middle of its turn
+            self._loop.call_soon(self._report_unreachable)  # deferred: the node is in the middle of a turn
         self._unreachable.add(member_id)
 
     def _report_unreachable(self) -> None:
@@ -240,7 +240,7 @@ class Network:
                 self._receiver.unreachable(member_id)
 
     def _connect(self) -> None:
-        """Make a way to each member that was named; one that moved is looked for at its new place."""
+        """Dial every configured peer, at its new URLs if they changed."""
         for member_id, urls in self._named.items():
             self._reach(member_id, urls)
 
@@ -259,7 +259,7 @@ class Network:
         def connected() -> None:
             incoming = self._incoming.get(member_id)
             if incoming is not None and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
-                incoming.close("another process responds at the member's address")  # a clone dials again
+                incoming.close("another process responds at the member's address")  # a clone will redial
 
         def gone() -> None:
             if self._receiver is not None:
@@ -297,11 +297,11 @@ class Network:
         try:
             outgoing = self._outgoing.get(member_id)
             if outgoing is None:
-                raise UnreachableError(f"no way to member {member_id:x}")
+                raise UnreachableError(f"no connection to member {member_id:x}")
             stream, _ = await self._upgrade(member_id, outgoing.url, SNAPSHOTS_PATH)
             size = await snapshots.send(stream, message, chunks)
             arrived = True
-            log.info("member %x has the snapshot, %d bytes", member_id, size)
+            log.info("sent the snapshot to member %x, %d bytes", member_id, size)
         except (
             UnreachableError,
             RefusedError,
@@ -310,20 +310,20 @@ class Network:
             TimeoutError,
             PeerProtocolError,
         ) as error:
-            log.warning("member %x did not get the snapshot: %s", member_id, error or type(error).__name__)
+            log.warning("failed to send the snapshot to member %x: %s", member_id, error or type(error).__name__)
         finally:
             if stream is not None:
                 stream.close()
             done(arrived)
 
-    # -- coming in ------------------------------------------------------------------------------------------------
+    # -- incoming -------------------------------------------------------------------------------------------------
 
     def _judge(self, member_id: int, process_id: str) -> Verdict:
         outgoing = self._outgoing.get(member_id)
         return Verdict.ADMIT if outgoing is None else outgoing.incumbent.judge(process_id, self._clock.monotonic())
 
     def _admit(self, caller: Caller) -> None:
-        """Check that the caller is no clone, and that this member was not rolled back."""
+        """Check that the caller is not a clone, and that this member was not rolled back."""
         assert self._receiver is not None
         member_id = caller.member_id
         verdict = self._judge(member_id, caller.process_id)
@@ -335,7 +335,7 @@ class Network:
                 f"two members run with the ID {member_id:x}: the data directory was cloned, and the one at "
                 f"{self._outgoing[member_id].url} remains the member",
             )
-        # Last: what a clone has witnessed may be true only of a clone of this member.
+        # Checked last: a clone's acknowledgements may have come from a clone of this member.
         self._receiver.check_acknowledged(member_id, caller.acknowledged)
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:
@@ -382,9 +382,13 @@ class Network:
                 stream, caller.member_id, self._identity.member_id, receiver=self._receiver, disk=self._disk
             )
         except (StreamClosedError, TimeoutError, PeerProtocolError) as error:
-            log.warning("a snapshot of member %x broke off: %s", caller.member_id, error or type(error).__name__)
+            log.warning(
+                "the snapshot transfer from member %x was interrupted: %s",
+                caller.member_id,
+                error or type(error).__name__,
+            )
         except Exception:
-            log.exception("a snapshot of member %x cannot be taken", caller.member_id)
+            log.exception("failed to receive a snapshot from member %x", caller.member_id)
         finally:
             stream.close()
 
@@ -393,7 +397,7 @@ class Network:
         self._snapshots.add(task)
         task.add_done_callback(self._snapshots.discard)
 
-    # -- what it counts -------------------------------------------------------------------------------------------
+    # -- metrics --------------------------------------------------------------------------------------------------
 
     def samples(self) -> Mapping[str, Value]:
         """Return the metrics of the network; a source for ``metrics.Metrics``."""

@@ -1,18 +1,17 @@
-"""The way to one other member: a connection that is dialled again whenever it is lost, and the questions over it.
+"""The outgoing connection to one peer, with automatic reconnects and in-flight requests.
 
-States: *dialling* -> *up* -> *resting* -> *dialling* ...; left by :meth:`Outgoing.close` alone. Messages and questions
-go over the connection while it is up, and are refused otherwise: nothing is kept for later, since Raft repeats itself
-and a question's sender has to know.
+States: *dialling* -> *up* -> *backing off* -> *dialling* ..., until :meth:`Outgoing.close`. Messages and requests fail
+unless the connection is up. They are not queued, because Raft retransmits and a request's caller needs the error.
 
-A rest grows with each failure and has jitter, so that members do not knock in step. The rest ends at once when the
-other member connects to this one, since that member runs then. After a connection that had lasted there is no rest:
-whether the other member's process has ended, and a new leader is needed, shows at the next attempt.
+Reconnects use exponential backoff with jitter. The backoff is cut short when the peer connects to this member, which
+proves that it is running. A connection that had been stable is redialled immediately, because that attempt reveals
+whether the peer's process has exited and a new leader is needed.
 
-A proxy may accept a connection before the member behind it listens, and never pass it on. So a dial that still hangs
-shortly after that member has connected to this one is made anew, once: on a slow network the second one gets its time.
+A proxy may accept a connection before the member behind it listens, and never forward it. So a dial that still hangs
+shortly after the peer has connected to this member is restarted, but only once, to allow for slow networks.
 
-A member that gets other URLs (``member update``) may not be there yet, or never, if they are mistyped: the connection
-that works stays until one of the new URLs answers, and the URLs where the member was reached are tried too until then.
+After ``member update``, the new URLs may not be live yet, or may be mistyped. Until one of them responds, the working
+connection is kept and the previous URLs are dialled too.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from kvserver.system.runtime import Clock, Rng
 log = logging.getLogger(__name__)
 
 ROUND_TRIP_BOUNDS_SECONDS = tuple(0.0001 * 2**power for power in range(16))
-"""Bounds of the histogram of round trips, 0.1 ms to 3.3 s: etcd's."""
+"""etcd's histogram buckets for round-trip times, from 0.1 ms to 3.3 s."""
 
 _PING = struct.Struct("<d")
 
@@ -49,18 +48,18 @@ Dial = Callable[[str], Awaitable[Upgraded]]
 
 
 class Outgoing:
-    """The connection that this member opens to one other member, with what waits to be sent over it.
+    """The connection that this member opens to one peer, and its in-flight requests.
 
     Args:
-        member_id: whose.
-        urls: where it listens for others.
-        dial: connects to one of them.
-        clock: monotonic time, for round trips.
-        rng: jitter.
-        on_removed: called when the member says that this one was removed from the cluster.
-        on_gone: called when the member's machine says that nobody listens there.
-        on_duplicate: called with the reason when the member says that this process is a duplicate.
-        on_connected: called when :attr:`incumbent` is that of a new connection.
+        member_id: the peer's member id.
+        urls: the peer's URLs.
+        dial: connects to one URL.
+        clock: the monotonic clock, for round-trip times.
+        rng: the source of jitter.
+        on_removed: called when the peer reports that this member was removed from the cluster.
+        on_gone: called when the peer's host refuses the connection.
+        on_duplicate: called with the reason when the peer reports that this process is a duplicate.
+        on_connected: called after :attr:`incumbent` is set for a new connection.
     """
 
     def __init__(
@@ -79,12 +78,12 @@ class Outgoing:
         self.member_id = member_id
         self.urls = urls
         self.url = urls[0]
-        """Where it was reached last."""
+        """The URL of the last successful connection."""
         self.round_trips = Histogram(ROUND_TRIP_BOUNDS_SECONDS)
         self.failures = 0
-        """Messages and questions that could not be sent."""
+        """The number of messages and requests that could not be sent."""
         self.losses = 0
-        """Connections lost."""
+        """The number of lost connections."""
         self.incumbent = Incumbent()
         self._dial = dial
         self._clock = clock
@@ -110,7 +109,7 @@ class Outgoing:
 
     @property
     def is_up(self) -> bool:
-        """Whether there is a connection now."""
+        """Whether the peer is connected."""
         return self._connection is not None
 
     @property
@@ -121,7 +120,7 @@ class Outgoing:
     # -- sending --------------------------------------------------------------------------------------------------
 
     def write(self, frames: bytes) -> bool:
-        """Send frames at once; False if they are lost."""
+        """Send frames immediately; return False if they were dropped."""
         connection = self._connection
         if connection is not None and connection.write(frames):
             return True
@@ -129,7 +128,7 @@ class Outgoing:
         return False
 
     def call(self, kind: int, payload: bytes, done: Done) -> None:
-        """Ask a question; see ``node.transport.Transport.call``."""
+        """Send a request; see ``node.core.transport.Transport.call``."""
         connection = self._connection
         if connection is None or not connection.is_open:
             self.failures += 1
@@ -140,16 +139,16 @@ class Outgoing:
         connection.post(codec.encode_question(number, kind, payload))
 
     def ping(self) -> None:
-        """Measure the round trip, and give the connection up if it has been silent for too long."""
+        """Send a ping to measure the round-trip time, or close the connection if too many pings went unanswered."""
         connection = self._connection
         if connection is None or not connection.is_open:
             return
         moved = connection.is_backed_up and connection.bytes_sent != self._backed_up_at
         self._backed_up_at = connection.bytes_sent
         if moved:
-            self._unanswered_pings = 0  # slow, but it reads: the answers to pings come behind all that waits
+            self._unanswered_pings = 0  # the peer is slow but reading: pings are queued behind other data
         elif self._unanswered_pings >= limits.PEER_PINGS_LOST_MAX:
-            connection.close(f"{self._unanswered_pings} pings were not answered")
+            connection.close(f"no response to {self._unanswered_pings} pings")
             return
         self._unanswered_pings += 1
         connection.write(codec.encode_frame(codec.PING, _PING.pack(self._clock.monotonic())))
@@ -157,24 +156,24 @@ class Outgoing:
     # -- the connection -------------------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """Dial at once: there is a sign that the member is there."""
+        """Skip the backoff, because the peer appears to be running."""
         self._hurry.set()
         if self._first_dial is not None and self._first_dial.when() is None:
             self._first_dial.reschedule(asyncio.get_running_loop().time() + limits.PEER_DIAL_HURRIED_SECONDS)
 
     async def _connect(self, url: str) -> Upgraded:
-        """Return a stream to a URL; raises as the dial does."""
+        """Dial a URL, restarting a hung dial once. Raises the same errors as ``dial``."""
         try:
             async with asyncio.timeout(None) as self._first_dial:
                 return await self._dial(url)
         except TimeoutError:
-            log.debug("member %x runs, and the dial of %s hangs: dialling again", self.member_id, url)
+            log.debug("member %x is running, but dialling %s hangs; redialling", self.member_id, url)
         finally:
             self._first_dial = None
         return await self._dial(url)
 
     def move(self, urls: tuple[str, ...]) -> None:
-        """Look for the member at other URLs; the connection that works stays until one of them answers."""
+        """Switch to new peer URLs. The current connection is kept until one of them responds."""
         self._former = tuple({*self._former, self.url} - set(urls))
         self.urls = urls
         if self._moving is not None:
@@ -185,19 +184,19 @@ class Outgoing:
         self.hurry()
 
     def try_also(self, urls: tuple[str, ...]) -> None:
-        """Look for the member where it says that it is, as long as its own URLs do not answer."""
+        """Also dial the URLs that the peer advertises, while its configured URLs do not respond."""
         if not self.is_up:
             self._former = tuple({*self._former, *urls} - set(self.urls))
 
     async def _move(self, urls: tuple[str, ...]) -> None:
-        """Connect at a new URL, then give up the old connection."""
+        """Connect to a new URL, then close the old connection."""
         pause = limits.PEER_REDIAL_SECONDS_MIN
         while True:
             for url in urls:
                 try:
                     upgraded = await self._dial(url)
                 except (RefusedError, UnreachableError) as error:
-                    self._note(f"does not answer at {url} yet: {error}", logging.WARNING)
+                    self._note(f"is not reachable at {url} yet: {error}", logging.WARNING)
                     continue
                 if self._moved is not None:
                     self._moved[1].stream.close()
@@ -210,14 +209,14 @@ class Outgoing:
             await asyncio.sleep(pause * (0.5 + self._rng.random() / 2))
 
     def close(self) -> None:
-        """Give the member up for good."""
+        """Close the connection and stop reconnecting."""
         self._task.cancel()
         if self._moving is not None:
             self._moving.cancel()
         if self._moved is not None:
             self._moved[1].stream.close()
         if self._connection is not None:
-            self._connection.close("not needed any more")
+            self._connection.close("no longer needed")
 
     async def _run(self) -> None:
         pause = limits.PEER_REDIAL_SECONDS_MIN
@@ -233,7 +232,7 @@ class Outgoing:
                     upgraded = await self._connect(url)
                 lost = self._adopt(upgraded, url)
             except RefusedError as error:
-                self._note(f"refuses this member: {error}", logging.ERROR)
+                self._note(f"rejected this member: {error}", logging.ERROR)
                 if error.status == GONE:
                     self._on_removed()
                 elif error.status == DUPLICATE:
@@ -244,8 +243,8 @@ class Outgoing:
                 if error.is_refused and url == self.url:
                     self._on_gone()
                 pause = min(2 * pause, limits.PEER_REDIAL_SECONDS_MAX)
-            except Exception:  # without this loop the member would never hear from this one again
-                log.exception("member %x cannot be reached: dialling failed, and is tried again", self.member_id)
+            except Exception:  # the loop must survive, or the peer would never be dialled again
+                log.exception("member %x cannot be reached: unexpected error while dialling; retrying", self.member_id)
                 pause = limits.PEER_REFUSED_SECONDS
             else:
                 pause = limits.PEER_REDIAL_SECONDS_MIN
@@ -256,13 +255,13 @@ class Outgoing:
                 began = self._clock.monotonic()
                 reason = await lost
                 if self._moving is not None:
-                    # The member closes a connection when a newer one comes: the one to its new place may be it.
+                    # The peer closes a connection when a newer one arrives, which may be the one to its new URL.
                     await asyncio.wait({self._moving}, timeout=pause)
                 if self._moved is not None:
                     continue
-                self._note(f"was lost: {reason}", logging.WARNING)
+                self._note(f"disconnected: {reason}", logging.WARNING)
                 if self._clock.monotonic() - began > limits.PEER_REDIAL_SECONDS_MAX:
-                    continue  # at once: if the member's process has ended, it is time to know
+                    continue  # redial immediately, to detect quickly whether the peer's process has exited
             try:
                 async with asyncio.timeout(pause * (0.5 + self._rng.random() / 2)):
                     await self._hurry.wait()
@@ -271,10 +270,10 @@ class Outgoing:
             self._hurry.clear()
 
     def _adopt(self, upgraded: Upgraded, url: str) -> asyncio.Future[str]:
-        """Use the stream to a URL from now on; return the future of why it was lost.
+        """Start using an upgraded stream; return a future that resolves to the reason it closed.
 
         Raises:
-            UnreachableError: it is closed already.
+            UnreachableError: the stream is already closed.
         """
         try:
             sock = take_socket(upgraded.stream)
@@ -302,7 +301,7 @@ class Outgoing:
             done(TimeoutConnectionLostError())
 
     def _note(self, what: str, level: int) -> None:
-        """Log a change; the same failure again is no news."""
+        """Log a state change, suppressing repeats."""
         if what != self._noted:
             self._noted = what
             log.log(level, "member %x %s", self.member_id, what)
@@ -313,7 +312,7 @@ class Outgoing:
                 number, result = codec.decode_answer(kind, payload)
                 done = self._calls.pop(number, None)
                 if done is None:
-                    raise PeerProtocolError(f"an answer to question {number}, which was not asked")
+                    raise PeerProtocolError(f"response to unknown request {number}")
                 done(result)
             elif kind == codec.PONG and len(payload) == _PING.size:
                 self._unanswered_pings = 0
@@ -321,4 +320,4 @@ class Outgoing:
                 self.incumbent.answered(sent_at)
                 self.round_trips.observe(max(0.0, self._clock.monotonic() - sent_at))
             else:
-                raise PeerProtocolError(f"a frame of kind {kind} where answers belong")
+                raise PeerProtocolError(f"unexpected frame of kind {kind}: expected a response")

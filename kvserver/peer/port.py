@@ -1,9 +1,8 @@
-"""The peer port: where other members connect, and where a joining one asks who is there.
+"""The peer port, which accepts connections from peers and serves the member list to joining members.
 
-Accepting is the business of the listener that the client port has too; HTTP is Tornado's, without its web framework,
-which takes a start longer to load than all that is here. Two paths upgrade to a connection of frames (``connection``,
-``snapshots``); the pages are etcd's, as tools know them. A caller that is no member of this cluster is refused with the
-reason, which stands in the log of both sides.
+It uses the same listener as the client port. HTTP is handled by Tornado without its web framework, which takes longer
+to import than all the rest. Two paths upgrade to the frame protocol (``connection``, ``snapshots``); the other
+endpoints are etcd's. A caller that is not a member of this cluster is rejected with a reason, which both sides log.
 """
 
 from __future__ import annotations
@@ -51,12 +50,12 @@ _UPGRADED = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade
 
 
 class Pages(NamedTuple):
-    """The pages of the peer port that anybody may read.
+    """The public endpoints of the peer port.
 
     Attributes:
-        members: returns the members as JSON.
-        health: returns whether this member is healthy, and why not.
-        cluster_version: returns the version that the members agreed on; empty when there is none yet.
+        members: returns the member list as JSON.
+        health: returns whether this member is healthy, and the reason if it is not.
+        cluster_version: returns the cluster version, or an empty string if none is set yet.
     """
 
     members: Callable[[], bytes]
@@ -65,12 +64,12 @@ class Pages(NamedTuple):
 
 
 class Hosts(NamedTuple):
-    """The takers of connections that other members open; each is given the caller and the upgraded stream."""
+    """The handlers of the peer port. Upgrade handlers receive the caller and the upgraded stream."""
 
     identity: Identity
     is_removed: Callable[[int], bool]
     admit: Callable[[Caller], None]
-    """Raises ``RefusedError`` for a caller that is not to be taken."""
+    """Raises ``RefusedError`` to reject a caller."""
     messages: Callable[[Caller, IOStream], None]
     snapshot: Callable[[Caller, IOStream], None]
     pages: Pages
@@ -80,10 +79,10 @@ class PeerPort:
     """Listens on ``--listen-peer-urls``.
 
     Args:
-        urls: where.
-        credentials: for the encrypted ones.
-        reuse_port: set SO_REUSEPORT.
-        join: takes the connections of machines with a join token.
+        urls: the URLs to listen on.
+        credentials: the TLS credentials for encrypted URLs.
+        reuse_port: whether to set SO_REUSEPORT.
+        join: handles connections from machines with a join token.
     """
 
     def __init__(
@@ -105,11 +104,11 @@ class PeerPort:
 
     @property
     def urls(self) -> tuple[str, ...]:
-        """The URLs as bound: a port 0 is replaced by the real one."""
+        """The listen URLs, with port 0 replaced by the bound port."""
         return self._listener.urls
 
     def bind(self) -> None:
-        """Take the ports; who connects waits until :meth:`start`.
+        """Bind the ports. Connections wait in the backlog until :meth:`start`.
 
         Raises:
             ListenError: a URL cannot be bound.
@@ -117,12 +116,12 @@ class PeerPort:
         self._listener.bind()
 
     def start(self, hosts: Hosts) -> None:
-        """Begin to accept."""
+        """Start accepting connections."""
         self._visitors = _Visitors(hosts)
         self._listener.start()
 
     async def stop(self) -> None:
-        """Stop listening and end the requests; connections that were upgraded are not the port's any more."""
+        """Stop listening and close the HTTP connections. Upgraded connections are not affected."""
         self._listener.close()
         if self._visitors is not None:
             await self._visitors.close()
@@ -134,16 +133,12 @@ class PeerPort:
         assert self._visitors is not None
         stream = IOStream(sock, max_buffer_size=limits.PEER_BUFFER_BYTES_MAX)
         self._streams.add(stream)
-        # The name has an IPv4 address as such, also where the port listens on both families.
+        # ``peer`` shows IPv4 addresses unmapped, even on a dual-stack port.
         self._visitors.serve(stream, peer.rpartition(":")[0].strip("[]"))
 
 
 class _Visitors(HTTPServerConnectionDelegate):
-    """The connections that speak HTTP: all that were not upgraded yet.
-
-    Args:
-        hosts: who takes those that are.
-    """
+    """The HTTP server for connections that have not been upgraded."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
@@ -157,28 +152,28 @@ class _Visitors(HTTPServerConnectionDelegate):
         )
 
     def serve(self, stream: IOStream, address: str) -> None:
-        """Answer the requests of a connection that comes from an address."""
+        """Serve the requests of a connection from ``address``."""
         connection = HTTP1ServerConnection(stream, self._parameters, address)
         self._connections.add(connection)
         connection.start_serving(self)
 
     def start_request(self, server_conn: object, request_conn: object) -> HTTPMessageDelegate:
-        """Return what takes the next request of a connection."""
+        """Return the delegate for a connection's next request."""
         assert isinstance(request_conn, HTTP1Connection)
         return _Request(self, request_conn)
 
     def on_close(self, server_conn: object) -> None:
-        """Forget a connection that ended or was upgraded."""
+        """Forget a connection that was closed or upgraded."""
         assert isinstance(server_conn, HTTP1ServerConnection)
         self._connections.discard(server_conn)
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         while self._connections:
             await next(iter(self._connections)).close()
 
     def note(self, line: str) -> None:
-        """Log a refusal once: who is refused tries again every few seconds."""
+        """Log a rejection only once, because rejected peers retry every few seconds."""
         if len(self._noted) >= limits.PEER_REFUSALS_NOTED:
             self._noted.clear()
         if line not in self._noted:
@@ -187,7 +182,7 @@ class _Visitors(HTTPServerConnectionDelegate):
 
 
 class _Request(HTTPMessageDelegate):
-    """One request. Its head says all; a body is read, and does not matter."""
+    """One HTTP request. Its body is read and ignored."""
 
     _start_line: RequestStartLine
     _headers: HTTPHeaders
@@ -197,18 +192,18 @@ class _Request(HTTPMessageDelegate):
         self._connection = connection
 
     def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
-        """Take the head."""
+        """Handle the start line and headers."""
         assert isinstance(start_line, RequestStartLine)
         self._start_line = start_line
         self._headers = headers
 
     def finish(self) -> None:
-        """Answer, or hand the connection over."""
+        """Send the response, or upgrade the connection."""
         hosts = self._visitors.hosts
         path = self._start_line.path.partition("?")[0]
         if path.startswith("/raft"):
             reason = f"this is a kvserver member: it speaks {PROTOCOL}; a cluster cannot mix kvserver and etcd"
-            self._visitors.note(f"refused an etcd member at {self._connection.context}: {reason}")
+            self._visitors.note(f"rejected an etcd member at {self._connection.context}: {reason}")
             self._refuse(426, reason)
         elif path not in (MESSAGES_PATH, SNAPSHOTS_PATH, "/version", "/members", "/health"):
             self._refuse(404, "404 page not found")
@@ -228,21 +223,21 @@ class _Request(HTTPMessageDelegate):
             self._answer(200 if healthy else 503, _JSON, body)
 
     def _upgrade(self, take: Callable[[Caller, IOStream], None]) -> None:
-        """Turn the connection into one of frames, for a member of this cluster."""
+        """Upgrade the connection to the frame protocol, if the caller is a member of this cluster."""
         hosts = self._visitors.hosts
         try:
             caller = hosts.identity.check(self._headers, hosts.is_removed, hosts.pages.cluster_version())
             hosts.admit(caller)
         except RefusedError as error:
-            self._visitors.note(f"refused the member at {self._connection.context}: {error}")
+            self._visitors.note(f"rejected the member at {self._connection.context}: {error}")
             self._answer(error.status, _TEXT | self._cluster(), f"{error}\n".encode())
             return
         stream = self._connection.detach()
         try:
-            # Straight to the socket, whose buffer is empty: nothing may be read before the stream has its new owner.
+            # Write directly to the idle socket: the stream must not read anything before it is handed over.
             stream.socket.send(f"{_UPGRADED}{PROCESS_HEADER}: {hosts.identity.process_id}\r\n\r\n".encode())
         except OSError as error:
-            log.info("the connection of member %x failed at once: %s", caller.member_id, error)
+            log.info("the connection from member %x failed during the handshake: %s", caller.member_id, error)
             stream.close()
             return
         take(caller, stream)

@@ -1,11 +1,11 @@
-"""Snapshot transfer from one member to another, each over a connection of its own.
+"""Snapshot transfer between members, over a dedicated connection per snapshot.
 
-A snapshot may have gigabytes; heartbeats and appends do not wait for it, since they have their own connection, and the
-loop does not either: the sender takes one chunk a pass, the receiver writes on a thread. The pace is the receiver's
-disk: it reads the next chunk when the last one is written, TCP holds the sender back, and the state is taken lazily.
+A snapshot can be gigabytes, but it delays neither heartbeats and appends, which use another connection, nor the loop:
+the sender produces one chunk per iteration, and the receiver writes on a thread. The receiver reads a chunk only after
+writing the previous one, so its disk sets the pace through TCP backpressure, and the state is serialized lazily.
 
-The stream: one Raft message that names the snapshot, chunks, the end with their number; then the receiver answers that
-all is durable, or why not. Only a whole stream counts.
+The stream is a Raft message describing the snapshot, the chunks, and an end frame with the chunk count. The receiver
+then confirms that the snapshot is durable, or returns an error. An incomplete stream is discarded.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from kvserver.raft import Message
 log = logging.getLogger(__name__)
 
 _COUNT = struct.Struct("<Q")
-_UNWANTED = "not wanted now"
+_UNWANTED = "the snapshot is not needed now"
 
 
 class SnapshotRefusedError(Exception):
-    """The receiver did not take the snapshot; says why."""
+    """The receiver rejected the snapshot. The message gives the reason."""
 
 
 async def _read_frame(stream: IOStream) -> tuple[int, bytes]:
@@ -51,11 +51,11 @@ async def _write(stream: IOStream, frame: bytes) -> None:
 
 
 async def send(stream: IOStream, message: Message, chunks: Iterator[bytes]) -> int:
-    """Send a snapshot over an upgraded stream; return how many bytes it had.
+    """Send a snapshot over an upgraded stream, and return its size in bytes.
 
     Raises:
-        SnapshotRefusedError: the receiver does not have it.
-        StreamClosedError, TimeoutError, PeerProtocolError: the stream broke.
+        SnapshotRefusedError: the receiver rejected the snapshot.
+        StreamClosedError, TimeoutError, PeerProtocolError: the stream failed.
     """
     await _write(stream, codec.MessageEncoder().encode(message))
     count = size = 0
@@ -64,30 +64,30 @@ async def send(stream: IOStream, message: Message, chunks: Iterator[bytes]) -> i
             await _write(stream, codec.encode_frame(codec.CHUNK, chunk))
             count += 1
             size += len(chunk)
-        await asyncio.sleep(0)  # a write that the socket took whole does not let others have their turn
+        await asyncio.sleep(0)  # a write that completes immediately does not yield to the loop
     await _write(stream, codec.encode_frame(codec.END, _COUNT.pack(count)))
     kind, payload = await _read_frame(stream)
     if kind == codec.REFUSAL:
         _, error = codec.decode_answer(kind, payload)
         raise SnapshotRefusedError(str(error))
     if kind != codec.DONE:
-        raise PeerProtocolError(f"a frame of kind {kind} where the end of a snapshot belongs")
+        raise PeerProtocolError(f"unexpected frame of kind {kind}: expected a snapshot acknowledgement")
     return size
 
 
 async def receive(stream: IOStream, from_id: int, to_id: int, receiver: Receiver, disk: Executor) -> None:
-    """Take a snapshot from an upgraded stream, and tell the sender what became of it.
+    """Receive a snapshot from an upgraded stream, and report the outcome to the sender.
 
     Raises:
-        StreamClosedError, TimeoutError, PeerProtocolError: the stream broke; what came is forgotten.
-        OSError, StorageFailedError: it cannot be written; the sender is told.
+        StreamClosedError, TimeoutError, PeerProtocolError: the stream failed; partial data is discarded.
+        OSError, StorageFailedError: the snapshot could not be written; the sender sees the transfer fail.
     """
     kind, payload = await _read_frame(stream)
     if kind != codec.MESSAGE:
-        raise PeerProtocolError(f"a frame of kind {kind} where a snapshot begins")
+        raise PeerProtocolError(f"unexpected frame of kind {kind}: expected the start of a snapshot")
     message = codec.decode_message(payload, from_id, to_id)
     if message.snapshot is None:
-        raise PeerProtocolError("a snapshot begins with a message that names none")
+        raise PeerProtocolError("the first message of a snapshot transfer has no snapshot metadata")
     taker = receiver.receive_snapshot(message)
     if taker is None:
         await _write(stream, codec.encode_answer(0, KvError(_UNWANTED)))
@@ -103,11 +103,11 @@ async def receive(stream: IOStream, from_id: int, to_id: int, receiver: Receiver
             count += 1
             size += len(payload)
         if kind != codec.END or payload != _COUNT.pack(count):
-            raise PeerProtocolError(f"a snapshot ends after {count} chunks with a frame of kind {kind}")
+            raise PeerProtocolError(f"invalid end of snapshot after {count} chunks: frame of kind {kind}")
         await run(taker.commit)
     except BaseException:
         await asyncio.shield(run(taker.abort))
         raise
-    log.info("received the snapshot at index %d of member %x, %d bytes", message.snapshot.index, from_id, size)
+    log.info("received the snapshot at index %d from member %x, %d bytes", message.snapshot.index, from_id, size)
     receiver.install_snapshot(message)
     await _write(stream, codec.encode_frame(codec.DONE, b""))

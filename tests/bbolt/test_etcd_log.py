@@ -37,7 +37,7 @@ def test_an_etcd_3_4_that_was_stopped_cleanly_is_taken_over(tmp_path: Path, step
     ("database", "log"), [("idle", "granted"), ("compacted", "put-again"), ("deleted-nothing", "deleted-nothing")]
 )
 def test_a_write_that_may_be_missing_is_refused_with_advice_that_helps(tmp_path: Path, database: str, log: str) -> None:
-    with pytest.raises(DatabaseError, match="put any key and stop it by SIGTERM"):
+    with pytest.raises(DatabaseError, match="put any key and stop it with SIGTERM"):
         restore(tmp_path, database=database, log=log)
 
 

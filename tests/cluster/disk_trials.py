@@ -69,7 +69,7 @@ def cloned(is_moved: bool, machines: Machines) -> str:
     if is_moved:
         clone.args += ["--initial-advertise-peer-urls", f"https://{clone.peer_address}"]
     take_image(original, clone.data_dir)
-    lost = original.log().count("was lost")
+    lost = original.log().count("disconnected: ")
     with wired([clone]):
         clone.start(wait=False)
         clone.wait_logged("the data directory was cloned")
@@ -77,7 +77,7 @@ def cloned(is_moved: bool, machines: Machines) -> str:
         clone.wait_ready()
         assert [one for one in original.members() if not one.get("isLearner")] == before
         assert roles(clone)[member_id(clone)] is False
-        assert original.log().count("was lost") == lost
+        assert original.log().count("disconnected: ") == lost
     return "the clone became a spare; the original lost no connection"
 
 

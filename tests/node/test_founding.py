@@ -130,7 +130,7 @@ def test_a_member_whose_data_is_gone_does_not_join_in_its_old_place() -> None:
 def test_joining_needs_a_running_member() -> None:
     with pytest.raises(ConfigError, match=r"cannot fetch cluster info from peer urls.*http://127.0.0.1:12380"):
         found(member("b", "existing"), None)
-    with pytest.raises(ConfigError, match="has to name the running members"):
+    with pytest.raises(ConfigError, match="must also list the running members"):
         found(Config(initial_cluster_state="existing"), None)
 
 
@@ -144,7 +144,9 @@ def test_a_member_does_not_start_on_the_data_of_another_one() -> None:
     founders = found(member("a"), None).founders
     for name in URLS:
         check_place(member(name), next(one.member_id for one in founders if one.name == name), founders)
-    with pytest.raises(ConfigError, match=r"holds the data of member 819450a5536d704f \(b, .*that of member d5811b26"):
+    with pytest.raises(
+        ConfigError, match=r"holds the data of member 819450a5536d704f \(b, .*belongs to member d5811b26"
+    ):
         check_place(member("a"), 0x819450A5536D704F, founders)
 
 

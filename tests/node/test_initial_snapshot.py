@@ -162,11 +162,11 @@ def test_an_interrupted_restore_does_not_stand_in_the_way(tmp_path: Path, snapsh
 def test_a_file_without_a_checksum_is_taken_only_when_that_is_meant(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     path = Path(snapshot.path)
     path.write_bytes(path.read_bytes()[:-32])
-    with pytest.raises(DataDirError, match="snapshot missing hash: it was cut short, or "):
+    with pytest.raises(DataDirError, match="snapshot missing hash: the file is truncated, or "):
         make(tmp_path, snapshot)
     with path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        with pytest.raises(DataDirError, match="a running etcd writes to it"):
+        with pytest.raises(DataDirError, match="in use by a running etcd"):
             make(tmp_path, replace(snapshot, needs_digest=False))
     make(tmp_path, replace(snapshot, needs_digest=False))
 

@@ -58,7 +58,7 @@ def refused(data: str, wal: str, reason: str, **flags: Any) -> None:
 def test_a_restored_directory_is_refused_the_old_log(marked: bool, own: str) -> None:
     start("old", "disk", marked=marked)
     start("new", own, marked=marked, initial_snapshot="backup.db")
-    refused("new", "disk", "the snapshot is of cluster")
+    refused("new", "disk", "the snapshot belongs to cluster")
     assert start("new", own) != start("old", "disk")
 
 
@@ -92,7 +92,7 @@ def test_a_log_can_be_copied_to_another_disk_and_the_old_one_is_refused_from_the
     refused("data", "disk", "has one of its own")
     shutil.copytree("data/member/wal", "disk")
     start("data", "disk")
-    refused("data", "", "went on with a copy")
+    refused("data", "", "has switched to a copy")
 
 
 def test_a_log_may_have_two_names() -> None:

@@ -179,7 +179,7 @@ async def test_an_unwritable_file_costs_one_warning(member: ClockedMember, caplo
     member.path.mkdir()
     await member.live(10, 11)
     assert await member.revision_at(10.5) == 2
-    assert caplog.text.count("will not outlast a restart") == 1
+    assert caplog.text.count("will not survive a restart") == 1
 
 
 async def test_revisions_that_the_store_lost_are_forgotten() -> None:

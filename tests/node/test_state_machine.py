@@ -208,7 +208,9 @@ def test_an_entry_without_data_changes_nothing() -> None:
 
 
 def test_an_entry_of_an_unknown_kind_says_what_it_is() -> None:
-    with pytest.raises(DataDirError, match="entry 12 is of kind 250, which this version does not know: a newer one"):
+    with pytest.raises(
+        DataDirError, match=r"entry 12 is of kind 250, which this version does not support: .* newer version"
+    ):
         new_machine().apply(Entry(1, 12, EntryType.NORMAL, b"\xfa..."), None)
 
 
@@ -300,13 +302,13 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
     ("fields", "message"),
     [
         ({"format": 5}, "here: snapshot format 5, this version reads up to 4"),
-        ({"format": 2}, "here: the snapshot's header is not of this format"),
-        ({"format": 2, "auth": {"users": []}}, "here: the snapshot's users are not of this format"),
-        ({"cluster_id": "64"}, "here: the snapshot is of cluster 64, the log of cluster 63: .* put together from two"),
-        ({"members": None}, "here: the snapshot's header is not of this format"),
-        ({"members": ["zz"]}, "here: the snapshot's header is not of this format"),
-        ({"leases": [[1]]}, "here: the snapshot's header is not of this format"),
-        ({"conf_state": {}}, "here: the snapshot's header is not of this format"),
+        ({"format": 2}, "here: invalid snapshot header"),
+        ({"format": 2, "auth": {"users": []}}, "here: invalid auth data in the snapshot"),
+        ({"cluster_id": "64"}, "here: the snapshot belongs to cluster 64, but the log to cluster 63: .* files of two"),
+        ({"members": None}, "here: invalid snapshot header"),
+        ({"members": ["zz"]}, "here: invalid snapshot header"),
+        ({"leases": [[1]]}, "here: invalid snapshot header"),
+        ({"conf_state": {}}, "here: invalid snapshot header"),
     ],
 )
 def test_a_snapshot_that_does_not_fit_is_refused(fields: dict[str, object], message: str) -> None:
@@ -319,12 +321,12 @@ def test_a_snapshot_that_does_not_fit_is_refused(fields: dict[str, object], mess
 @pytest.mark.parametrize("cut", [0, 1])
 def test_a_snapshot_that_ends_early_is_refused(cut: int) -> None:
     chunks = list(new_machine().snapshot())
-    with pytest.raises(DataDirError, match="here: the snapshot's"):
+    with pytest.raises(DataDirError, match=r"here: invalid .*snapshot"):
         new_machine().restore(iter(chunks[:cut]), "here")
 
 
 def test_a_header_that_is_no_json_is_refused() -> None:
-    with pytest.raises(DataDirError, match="here: the snapshot's header is not of this format"):
+    with pytest.raises(DataDirError, match="here: invalid snapshot header"):
         new_machine().restore(iter([b"\0\1"]), "here")
 
 

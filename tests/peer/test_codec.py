@@ -84,8 +84,8 @@ def test_a_connection_says_who_speaks_not_the_message() -> None:
 
 def test_the_same_entries_are_encoded_once_and_others_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded = []
-    encode = codec.formats.encode_entries
-    monkeypatch.setattr(codec.formats, "encode_entries", lambda entries: encoded.append(1) or encode(entries))
+    encode = codec.log_records.encode_entries
+    monkeypatch.setattr(codec.log_records, "encode_entries", lambda entries: encoded.append(1) or encode(entries))
     encoder = MessageEncoder()
     entries = [Entry(1, index, 0, b"%d" % index) for index in range(1, 6)]
     parts = [entries, entries[:], entries[1:], entries[:4], entries]
@@ -134,12 +134,12 @@ def test_random_payloads_are_refused_by_name_or_read(payload: bytes) -> None:
 
 def test_a_frame_too_large_is_refused_before_it_is_awaited() -> None:
     header = codec.HEADER.pack(2**32 - 1, codec.MESSAGE, 0)
-    with pytest.raises(PeerProtocolError, match="claims 4294967295 bytes"):
+    with pytest.raises(PeerProtocolError, match="4294967295 bytes exceeds"):
         FrameReader().feed(header)
 
 
 def test_another_protocol_is_refused() -> None:
-    with pytest.raises(PeerProtocolError, match="unknown kind"):
+    with pytest.raises(PeerProtocolError, match="unknown frame kind"):
         FrameReader().feed(b"GET / HTTP/1.1\r\n\r\n")
 
 

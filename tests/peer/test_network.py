@@ -79,7 +79,7 @@ async def test_a_member_that_moves_is_followed_when_its_new_url_answers(caplog: 
         port = free_port()
         url = url_of(port)
         one.network.set_peers({2: (url,)})
-        await eventually(lambda: f"does not answer at {url} yet" in caplog.text)
+        await eventually(lambda: f"is not reachable at {url} yet" in caplog.text)
         assert is_up(one, two)
         forward = await asyncio.start_server(forwarding_to(two.url), "127.0.0.1", port)
         async with forward:
@@ -149,7 +149,7 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         one.start(stranger)
         stranger.start(one)
         reason = "cluster ID mismatch: member 2 belongs to cluster bad, this member to c0ffee"
-        await eventually(lambda: reason in caplog.text and "member 1 refuses this member" in caplog.text)
+        await eventually(lambda: reason in caplog.text and "member 1 rejected this member" in caplog.text)
         assert not is_up(stranger, one)
         assert not is_up(one, stranger)
     finally:
@@ -163,7 +163,7 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         (Identity(CLUSTER, 3, ()), 2, 412, "this is member 1, not 2"),
         (Identity(CLUSTER, 1, ()), 1, 412, "two members run with the ID 1"),
         (Identity(CLUSTER, 9, ()), 1, 410, "member 9 was removed"),
-        (Identity(CLUSTER, 0, ()), 1, 400, "X-Server-From: 0 is no 64-bit ID"),
+        (Identity(CLUSTER, 0, ()), 1, 400, "X-Server-From: 0 is not a 64-bit ID"),
         (Identity(CLUSTER, 3, ("ftp://x",)), 1, 400, "X-PeerURLs: URL scheme"),
     ],
 )
@@ -188,7 +188,7 @@ async def test_callers_are_logged_by_their_own_address_where_both_families_are_s
         with pytest.raises(RefusedError):
             url = url_of(int(one.url.rpartition(":")[2]))
             await upgrade(url, MESSAGES_PATH, Identity(CLUSTER, 3, ()).headers(2), one.credentials)
-        assert "refused the member at 127.0.0.1: " in caplog.text
+        assert "rejected the member at 127.0.0.1: " in caplog.text
     finally:
         await one.network.stop()
 

@@ -99,7 +99,7 @@ async def test_a_member_moves_from_a_plain_url_to_an_encrypted_one_of_the_same_p
         await connected(one, two)
         port = int(two.url.rpartition(":")[2])
         one.network.set_peers({2: (url_of(port),)})  # "member update", before the member itself has changed
-        await eventually(lambda: f"does not answer at {url_of(port)} yet" in caplog.text)
+        await eventually(lambda: f"is not reachable at {url_of(port)} yet" in caplog.text)
         one.network.send([append(one, two, 1, b"still plain")])
         await eventually(lambda: two.messages)
         await two.network.stop()

@@ -1,2 +1,1 @@
-"""One member as a pure machine: no loop, socket, clock, thread, file or randomness. ``engine`` puts the parts
-together."""
+"""The sans-I/O core of a member: no event loop, sockets, clocks, threads, files or randomness. Start at ``engine``."""

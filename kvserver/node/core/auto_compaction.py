@@ -9,21 +9,21 @@ from math import inf
 HOUR_SECONDS = 3600.0
 NOTES_PER_PERIOD = 10
 REVISION_INTERVAL_SECONDS = 300.0
-"""How often the automatic compaction runs when it keeps a number of revisions."""
+"""The interval between automatic compactions in revision mode."""
 
 
 class AutoCompactor:
-    """Decides when history is compacted automatically.
+    """Decides when to compact history automatically.
 
-    - *periodic*: keeps the history of the last ``period``. The revision is noted ten times per period (every six
-      minutes when the period is an hour or longer), and history below a note goes when the note is a period old. Every
-      member takes notes, so a new leader continues where the last one was. Notes use the monotonic clock; those from
-      before a restart come from the stored revision times (:meth:`restore`).
+    - *periodic*: keeps the history of the last ``period``. The revision is sampled ten times per period (every six
+      minutes for periods of an hour or more), and history is compacted up to a sample once it is a period old. Every
+      member takes samples, so a new leader continues the schedule. Samples use the monotonic clock; those from before a
+      restart come from the stored revision times (:meth:`restore`).
     - *revision*: keeps the last n revisions; runs every five minutes.
 
     Args:
-        period_seconds: history to keep in periodic mode; 0 when that mode is off.
-        revisions: revisions to keep in revision mode; 0 when that mode is off.
+        period_seconds: the retention in periodic mode; 0 disables that mode.
+        revisions: the number of revisions to keep in revision mode; 0 disables that mode.
     """
 
     def __init__(self, period_seconds: float = 0.0, revisions: int = 0) -> None:
@@ -37,15 +37,15 @@ class AutoCompactor:
 
     @property
     def enabled(self) -> bool:
-        """Whether there is anything to do."""
+        """Whether automatic compaction is enabled."""
         return self._period > 0 or self._revisions > 0
 
     def restore(self, now: float, ages: Iterable[tuple[float, int]]) -> None:
-        """Take notes from before the start; call it before :meth:`due`.
+        """Load samples from before the restart. Call this before :meth:`due`.
 
         Args:
-            now: monotonic seconds.
-            ages: how many seconds ago, at least, each revision was written; oldest first.
+            now: monotonic time in seconds.
+            ages: (minimum age in seconds, revision) pairs, oldest first.
         """
         last_age = inf
         for age, revision in ages if self._period else ():
@@ -57,10 +57,10 @@ class AutoCompactor:
         """Return the revision to compact to, or 0.
 
         Args:
-            now: monotonic seconds.
+            now: monotonic time in seconds.
             revision: the store's current revision.
-            compacted: the revision up to which it is compacted.
-            leads: whether this member can propose a compaction.
+            compacted: the store's compact revision.
+            leads: whether this member is the leader and may propose a compaction.
         """
         if not self.enabled:
             return 0
@@ -76,5 +76,5 @@ class AutoCompactor:
         while notes and notes[0][0] <= now - self._period:
             _, target = last = notes.popleft()
         if last is not None and not leads:
-            notes.appendleft(last)  # for the moment when this member leads
+            notes.appendleft(last)  # keep it in case this member becomes the leader
         return target if leads and target > max(compacted, 1) else 0

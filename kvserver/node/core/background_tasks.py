@@ -1,11 +1,11 @@
-"""What a member does without being asked, by proposing it.
+"""Housekeeping proposals that a member makes on its own.
 
-Every member publishes its name and client URLs, and reports the tokens that users used there (what concerns space is in
-``space_manager``). The leader also ends leases and tokens whose time is over, compacts history by itself
-(``--auto-compaction-mode``, ``--auto-compaction-retention``), and raises the version that the members agree on.
+Every member publishes its name and client URLs, and reports which tokens were used on it. The leader also expires
+leases and tokens, compacts history (``--auto-compaction-mode``, ``--auto-compaction-retention``), and raises the
+cluster version. Quota housekeeping is in ``quota.manager``.
 
-What only the leader may decide is proposed by ``propose_duty``: such a proposal ends with the leader's term, and the
-next leader decides anew.
+Leader-only decisions go through ``propose_duty``. Such a proposal is not retried after the leader's term ends; the next
+leader decides again.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ log = logging.getLogger(__name__)
 
 
 class BackgroundTasks:
-    """The proposals that one member makes by itself.
+    """The housekeeping proposals of one member.
 
     Args:
-        machine: the state that is looked after.
-        member_id: this member.
-        settings: the limits of expiry, how to compact.
-        propose: proposes what any member may propose, and sees it through elections.
-        propose_duty: proposes what only the leader may propose, for as long as this member leads.
+        machine: the replicated state.
+        member_id: this member's id.
+        settings: the expiry limits and compaction settings.
+        propose: proposes an entry from any member, retrying across elections.
+        propose_duty: proposes a leader-only entry, valid for the current term.
         checkpoint_leases: checkpoints the leases that are due.
     """
 
@@ -61,15 +61,15 @@ class BackgroundTasks:
         self._ending_tokens = False
         self._version_proposed = False
         self.release_of: ReleaseOf = lambda member_id: settings.cluster_version
-        """Which release another member runs; the shell knows, from the connections."""
+        """Returns the release that a peer runs. The shell sets this from the peer connections."""
         self.client_urls: tuple[str, ...] = ()
         self.is_published = False
-        """Whether the cluster knows where clients reach this member; it has caught up by then."""
+        """Whether this member's client URLs are published, which implies that it has caught up."""
         self.leases_expired = 0
         self._wanting_users: list[tuple[Callable[[KvError | None], None], float]] = []
 
     def tick(self, *, leads: bool) -> None:
-        """Do what is due."""
+        """Run the tasks that are due."""
         if leads:
             self._revoke_expired()
             self._agree_on_version()
@@ -80,17 +80,17 @@ class BackgroundTasks:
             self._serve_users()
 
     def lead(self) -> None:
-        """Begin to lead."""
+        """Reset the leader's state after winning an election."""
         self._revoking.clear()
         self._judged_at = self._machine.now
         self._version_proposed = False
         self._agree_on_version()
 
     def await_users(self, ready: Callable[[KvError | None], None]) -> None:
-        """Call ``ready`` once all members are known to understand users, or with an error if that does not come.
+        """Call ``ready`` once the cluster version supports authentication, or with an error if it does not in time.
 
-        Members agree on their version within a second after a cluster was founded. A member of an older release, or one
-        that nobody has heard of, keeps them from it.
+        The cluster version is set within a second of bootstrap, unless a member runs an older release or has never
+        connected.
         """
         self._wanting_users.append((ready, self._machine.now + limits.USERS_WAIT_SECONDS))
         self._serve_users()
@@ -108,19 +108,19 @@ class BackgroundTasks:
                 ready(errors.UsersTooEarlyError())
 
     def stop(self, error: KvError) -> None:
-        """Answer all who wait."""
+        """Fail all waiters."""
         waiting, self._wanting_users = self._wanting_users, []
         for ready, _ in waiting:
             ready(error)
 
     def _releases(self) -> list[str]:
-        """Return what each member runs; empty for one that has not been heard of."""
+        """Return each member's release, or an empty string for a member that has never connected."""
         members = self._machine.membership.members()
         others = [member.member_id for member in members if member.member_id != self._member_id]
         return [self._settings.cluster_version, *map(self.release_of, others)]
 
     def _agree_on_version(self) -> None:
-        """Propose a newer cluster version as soon as every member runs a release that understands it."""
+        """Propose a newer cluster version as soon as every member's release supports it."""
         membership = self._machine.membership
         if self._version_proposed or membership.cluster_version == self._settings.cluster_version:
             return
@@ -135,7 +135,7 @@ class BackgroundTasks:
         self._propose_duty(log_records.CLUSTER_VERSION, version.encode(), version, done)
 
     def publish(self) -> None:
-        """Publish this member's name and client URLs, once in its life, as soon as it is known to be a member."""
+        """Publish this member's name and client URLs, once per process, as soon as it appears in the membership."""
         if self.is_published or self._publishing or self._machine.membership.get(self._member_id) is None:
             return
 
@@ -148,10 +148,10 @@ class BackgroundTasks:
         self._propose(log_records.MEMBER_PUBLISH, message.SerializeToString(), message, done)
 
     def _revoke_expired(self) -> None:
-        """Propose the revoke of leases whose time is over: expiry is decided here, by the leader, and nowhere else."""
+        """Propose the revocation of expired leases. This is the only place where lease expiry is decided."""
         machine = self._machine
         if machine.corrupt:
-            return  # it would be refused
+            return  # the revocation would be rejected
         if self._stood_still():
             return
         for lease_id in machine.lessor.expired(machine.now, self._settings.lease_revokes_per_tick):
@@ -164,7 +164,7 @@ class BackgroundTasks:
         self._checkpoint_leases()
 
     def _stood_still(self) -> bool:
-        """Return whether this member stood still lately: renewals that were sent in time may still be unread."""
+        """Return whether this member stalled recently, so that timely renewals may still be unread."""
         now = self._machine.now
         stood = now - self._judged_at
         self._judged_at = now
@@ -172,7 +172,7 @@ class BackgroundTasks:
             self._patience -= 1
         elif stood > self._settings.election_timeout_seconds:
             self._patience = self._settings.election_ticks
-            log.warning("stood still for %.1f s: leases end a little later, so that renewals can come in", stood)
+            log.warning("stalled for %.1f s: delaying lease expiry so that pending renewals can arrive", stood)
         return self._patience > 0
 
     def _revoked(self, lease_id: int) -> Done:
@@ -181,7 +181,7 @@ class BackgroundTasks:
             if not isinstance(result, KvError):
                 self.leases_expired += 1
             elif not isinstance(result, errors.LeaseNotFoundError):
-                log.warning("could not revoke the expired lease %x, will try again: %s", lease_id, result)
+                log.warning("could not revoke the expired lease %x, will retry: %s", lease_id, result)
 
         return done
 
@@ -194,7 +194,7 @@ class BackgroundTasks:
             self._propose_duty(kind, request.SerializeToString(), request, _log_compaction(revision))
 
     def _keep_tokens(self, *, leads: bool) -> None:
-        """Tell the other members which tokens are used here; as the leader, end those that nobody uses."""
+        """Replicate the tokens used on this member. On the leader, also expire idle tokens."""
         tokens, now = self._machine.auth.tokens, self._machine.now
         uses = tokens.take_untold(now, limits.TOKENS_A_ENTRY_MAX)
         if uses:
@@ -214,7 +214,7 @@ class BackgroundTasks:
 def _log_compaction(revision: int) -> Done:
     def done(result: Result) -> None:
         if isinstance(result, KvError):
-            log.info("automatic compaction to revision %d: %s", revision, result)
+            log.info("automatic compaction to revision %d failed: %s", revision, result)
         else:
             log.info("compacted automatically to revision %d", revision)
 

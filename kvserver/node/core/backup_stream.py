@@ -1,7 +1,7 @@
-"""A member's state as a database file of etcd: what ``Maintenance.Snapshot`` and scheduled backups give away.
+"""Exports a member's state as an etcd database file, for ``Maintenance.Snapshot`` and scheduled backups.
 
-It is the state of the moment when the :class:`DatabaseStream` is made; the member goes on meanwhile. Nothing is copied
-but lists: records are never changed, and the stream holds those that it still needs.
+The export is a point-in-time view as of the creation of the :class:`DatabaseStream`, and the member keeps serving. Only
+lists are copied: records are immutable, and the stream references those that it still needs.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from kvserver.node.core.state_machine import StateMachine
 
 
 class DatabaseStream:
-    """A database file, made piece by piece; its last piece is the digest of all before.
+    """A database file, generated in chunks. The last chunk is the digest of all preceding chunks.
 
     Args:
-        machine: whose state it is.
-        piece_bytes: about how large a piece is to be.
+        machine: the state to export.
+        piece_bytes: the approximate chunk size.
 
     Attributes:
-        left_bytes: how much is still to come, without the digest; -1 before the first piece.
-        done: whether the last piece was returned.
+        left_bytes: the bytes remaining, excluding the digest; -1 before the first chunk.
+        done: whether the last chunk has been returned.
     """
 
     def __init__(self, machine: StateMachine, piece_bytes: int) -> None:
@@ -51,7 +51,7 @@ class DatabaseStream:
         self.done = False
 
     def piece(self) -> Generator[None, None, bytes]:
-        """Make the next piece, a bounded slice a step."""
+        """Generate the next chunk, one bounded slice per step."""
         if self._pages is None:
             yield from self._leases.sort()
             yield from self._writer.measure()
@@ -75,14 +75,14 @@ class DatabaseStream:
 
 
 class _Leases:
-    """Leases in order of their ids: there may be a million, so they are sorted in slices, and merged."""
+    """Leases in id order. There may be a million, so they are sorted in slices and then merged."""
 
     def __init__(self, slices: Iterator[list[LeaseRow]]) -> None:
         self._unsorted = slices
         self._runs: list[list[LeaseRow]] = []
 
     def sort(self) -> Generator[None, None, None]:
-        """Sort them, a slice a step."""
+        """Sort one slice per step."""
         for some in self._unsorted:
             self._runs.append(sorted(some))
             yield

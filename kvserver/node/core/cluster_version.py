@@ -1,7 +1,7 @@
-"""The version on which the members agree: the lowest of theirs, decided by the leader, and never lowered.
+"""The cluster version: the lowest version of any member. The leader sets it, and it never decreases.
 
-While members of two releases are in one cluster, everybody writes what the older release understands, and each member
-can go back to it. Once the last one runs the new release the version grows; from then on older members are refused.
+In a mixed-version cluster, all members write only what the older release understands, so each can be rolled back. The
+version is raised once every member runs the new release, and older members are rejected from then on.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from collections.abc import Callable, Iterable
 from kvserver.version import OLDEST_CLUSTER_VERSION, cluster_version_of, rank
 
 USERS_VERSION = "3.7.0"
-"""The first cluster version whose members know users and roles."""
+"""The first cluster version that supports users and roles."""
 
 FORMAT_4_VERSION = "3.7.0+4"
-"""The first one whose members know space budgets, the reserve and lease checkpoints."""
+"""The first cluster version that supports space budgets, the reserve and lease checkpoints."""
 
 ReleaseOf = Callable[[int], str]
-"""Returns the release that a member runs, as far as is known; empty if it has not been heard of."""
+"""Returns a member's last known release, or an empty string if it has never connected."""
 
 
 def next_version(agreed: str, releases: Iterable[str]) -> str:
-    """Return the cluster version to propose; empty when the one agreed on stays.
+    """Return the cluster version to propose, or an empty string to keep the current one.
 
     Args:
-        agreed: the present one; empty in a cluster that has none yet.
-        releases: what the members run, learners too; empty for one that has not been heard of, which decides nothing.
+        agreed: the current cluster version; empty if none is set yet.
+        releases: the releases of all members, including learners. An unknown (empty) release prevents an upgrade.
 
     >>> next_version("3.5.0", ["3.7.4", "3.7.4"]), next_version("3.5.0", ["3.7.4", "3.5.1"])
     ('3.7.0', '')
@@ -40,7 +40,7 @@ def next_version(agreed: str, releases: Iterable[str]) -> str:
 
 
 def knows_users(agreed: str) -> bool:
-    """Return whether all members of a cluster that agreed on a version know users, and who asks for an entry.
+    """Return whether a cluster version supports users, and entries that carry the caller's identity.
 
     >>> knows_users(""), knows_users("3.5.0"), knows_users("3.7.0")
     (False, False, True)
@@ -58,10 +58,10 @@ def knows_format_4(agreed: str) -> bool:
 
 
 def can_know_users(releases: Iterable[str]) -> bool:
-    """Return whether members may come to know users as they are: none is known to run an older release.
+    """Return whether the cluster can support users without an upgrade: no member is known to run an older release.
 
     Args:
-        releases: what the members run; empty for one that has not been heard of.
+        releases: the members' releases; empty for a member that has never connected.
 
     >>> can_know_users(["3.7.4", ""]), can_know_users(["3.7.4", "", "3.5.1"])
     (True, False)
@@ -70,5 +70,5 @@ def can_know_users(releases: Iterable[str]) -> bool:
 
 
 def is_too_old(release: str, agreed: str) -> bool:
-    """Return whether a member of a release may no longer take part in a cluster that agreed on a version."""
+    """Return whether a release is too old to take part in a cluster at version ``agreed``."""
     return bool(agreed) and rank(release) < rank(agreed)

@@ -1,54 +1,54 @@
-"""The engine: one member as a pure machine, the one place that orders persist, send and apply.
+"""The engine: one member as a sans-I/O state machine, and the only place that orders persist, send and apply.
 
-Inputs are proposals with their completions, reads, messages and calls of other members, finished disk writes and ticks.
-Output comes in turns. The engine asks its shell for a turn by ``on_turn_wanted``; the shell (``node.shell.driver``, or
-a test) takes it like this::
+Its inputs are proposals, reads, peer messages and calls, completed disk writes and ticks. It produces output in
+*turns*. The engine requests a turn through ``on_turn_wanted``, and the shell (``node.shell.driver``, or a test) runs it
+like this::
 
     while engine.turn_wanted:
-        output = engine.ready()          sends what may leave at once; None when there is nothing more to do
+        output = engine.ready()          sends the messages that need no persist; None if there is nothing to do
         shell starts output.write and output.snapshot
-        engine.apply()                   applies what is committed, while the disk is still writing
-        answers = engine.tell()          tells watchers and readers of it
-        shell calls done(result) of each answer
+        engine.apply()                   applies committed entries while the disk is still writing
+        results = engine.notify()        notifies watchers and readers
+        shell calls done(result) for each result
     engine.end_turn()
-    ... later, when the write is durable: engine.persisted(output.write), which sends what had to wait for it
+    ... later, when the write is durable: engine.persisted(output.write), which sends the deferred messages
 
-Rules kept here:
+Invariants:
 
-- Nothing is answered before it is applied, nothing applied before it is committed, and the member counts itself towards
-  a commit only after ``persisted``. Votes and acknowledgements leave only after it too.
-- A member without others (``is_alone``) may apply while its disk still writes, since nobody learns of an entry before
-  ``tell``::
+- An entry is committed before it is applied, and applied before the client gets a response. The member counts itself
+  towards a commit, and sends votes and acknowledgements, only after ``persisted``.
+- A single-member cluster (``is_alone``) may apply while the disk is still writing, because an entry is not observable
+  before ``notify``::
 
-      wal.begin(write)                          the disk begins with put a=1
-      engine.persisted(write); engine.apply()   a=1 is in memory, and nobody can see it
-      wal.finish(); engine.tell()               it is durable: now the answer and the events leave
+      wal.begin(write)                          starts writing put a=1
+      engine.persisted(write); engine.apply()   a=1 is in memory, but not observable
+      wal.finish(); engine.notify()             a=1 is durable: the response and events are sent
 
-  This holds only for a write of nothing but entries: other records are promises to other members (a vote), or marks on
-  which the member acts at once. The next write begins only after ``wal.finish``.
-- At most one write is outstanding; what arrives meanwhile goes together into the next one (group commit).
-- ``apply`` reads no clock and no randomness: what an entry needs of both was decided before it was proposed.
-- Long work (compaction, large reads, hashes, watchers catching up) runs as generators, one bounded slice a
+  This holds only for a write that contains nothing but entries. Other records are promises to peers (a vote), or
+  markers that the member acts on immediately. The next write starts only after ``wal.finish``.
+- At most one write is in flight. Everything that arrives meanwhile is batched into the next write (group commit).
+- ``apply`` is deterministic: any time or randomness that an entry needs is resolved before it is proposed.
+- Long-running work (compaction, large reads, hashes, watcher catch-up) runs as generators, one bounded slice per
   :meth:`Engine.work` call.
 
-The engine puts the parts together, each of which keeps one subject:
+The engine coordinates these components:
 
 =====================  =================================================================================================
-``proposals``          who waits for which entry, and how a follower forwards writes to the leader
-``execution``          committed entries on their way into the state, and long work
-``read_index``         when a read is linearizable
-``leader_calls``       questions that only the leader can answer
-``leadership``         who leads, and leadership transfer
+``proposals``          pending proposals, and forwarding from followers to the leader
+``execution``          applying committed entries, and long-running jobs
+``read_index``         linearizable reads
+``leader_calls``       requests that only the leader can serve
+``leadership``         leader tracking and leadership transfer
 ``member_changes``     membership changes
-``persistence``        what goes into the log, and when the state is saved
-``snapshot_transfer``  snapshots of and for other members
-``background_tasks``   what a member does without being asked: publish itself, end leases, compact by retention
-``lease_checkpoints``  the remaining time of leases, kept across restarts and elections
-``space_manager``      budgets, compaction under pressure and the space alarm
-``admission``          whether there is room for a write
+``persistence``        log writes and snapshot scheduling
+``snapshot_transfer``  sending and installing snapshots
+``background_tasks``   housekeeping: publishing the member, lease expiry, automatic compaction
+``lease_checkpoints``  preserving remaining lease TTLs across restarts and elections
+``quota.manager``      budgets, compaction under pressure and the space alarm
+``quota.admission``    admission control for writes
 =====================  =================================================================================================
 
-No asyncio, socket, file, clock or randomness may be used here: the simulation runs this very code.
+Do not use asyncio, sockets, files, clocks or randomness here: the deterministic simulation runs this same code.
 """
 
 from __future__ import annotations
@@ -94,18 +94,18 @@ log = logging.getLogger(__name__)
 
 
 class Engine:
-    """One member: Raft core, replicated state and the requests that wait for them.
+    """One member: the Raft core, the replicated state and the pending requests.
 
     Attributes:
-        transport: the way to the other members; set before :meth:`start`.
-        on_turn_wanted: asks the shell for a turn; called once until the turn has ended.
-        turn_wanted: whether something came in since the last :meth:`ready`.
-        on_members: called when the members have changed, and once at the start.
-        is_successor: says whether this member is about to become a voter; a cluster that heals itself knows.
-        leader: who leads, and who wants to know that nobody does.
-        is_alone: whether the cluster has no other member, so that clients alone learn what this member does.
-        reads_are_local: whether a read of the local state is linearizable at this moment.
-        leases_renewed: counted by ``node.leases``, which renews them.
+        transport: the peer transport; set it before :meth:`start`.
+        on_turn_wanted: requests a turn from the shell; not called again until that turn has ended.
+        turn_wanted: whether there was input since the last :meth:`ready`.
+        on_members: called at startup and whenever the membership changes.
+        is_successor: returns whether this member is about to be promoted in a self-healing cluster.
+        leader: the leader tracker.
+        is_alone: whether this is the only member, so that only clients can observe it.
+        reads_are_local: whether a read of the local state is currently linearizable.
+        leases_renewed: the number of lease renewals; incremented by ``node.leases``.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class Engine:
         self.on_turn_wanted: Callable[[], None] = lambda: None
         self.turn_wanted = False
         self._in_turn = False
-        """Whether the shell was asked for a turn that has not ended."""
+        """Whether a turn has been requested and has not ended yet."""
         machine.watchable.wake = self.wake
         incarnation = raft.config.rng.randrange(1, 1 << 64)
         self._proposals = PendingProposals(incarnation)
@@ -162,24 +162,24 @@ class Engine:
         self._ticks = 0
         self._group_commit = GroupCommit(raft, self._snapshots)
         self._asked: dict[int, int] = {}
-        """The tick at which each member last asked something for a client."""
+        """The tick at which each peer last made a request on behalf of a client."""
         self._campaign_at: int | None = None
         self._drop_at = 0
         self._drop_at_bytes = 0
-        """The applied index, and the log's byte count, from which on entries may leave memory."""
+        """The applied index and the log size at which entries are next dropped from memory."""
         self._removed_ticks = 0
         self.knows_removed = False
-        """Whether this member ends because it was removed from the cluster."""
+        """Whether this member is stopping because it was removed from the cluster."""
         self._stopped = False
         self._installs = 0
-        """Snapshots of other members that are to take the place of the state."""
+        """The number of received snapshots waiting to be installed."""
         self._has_applied_enough = False
-        """Whether this turn leaves the other committed entries to the next one."""
+        """Whether this turn has used up its apply budget and defers the remaining entries."""
         self._answers: list[tuple[Done, Result]] = []
-        """Results of what was applied and not told yet."""
+        """Results of applied entries that have not been delivered yet."""
         self.is_alone = False
         self._accepting = False
-        """Whether proposals go straight into the log: this member leads, and keeps up. The one test of the hot path."""
+        """Whether proposals go straight into the log: this member leads and is not lagging. The hot path's check."""
         self.reads_are_local = False
         self._refused = 0
         self.leases_renewed = 0
@@ -187,13 +187,13 @@ class Engine:
     # -- inputs ---------------------------------------------------------------------------------------------------
 
     def register_call(self, kind: int, handler: CallHandler) -> None:
-        """Have ``handler`` answer a kind of call that other members make; see ``leader_calls``."""
+        """Register the handler for one kind of peer call; see ``leader_calls``."""
         if kind in self._call_handlers:
-            raise ValueError(f"calls of kind {kind} have a handler already")
+            raise ValueError(f"calls of kind {kind} already have a handler")
         self._call_handlers[kind] = handler
 
     def start(self) -> None:
-        """Begin: a member that is the only voter campaigns as soon as it has applied what it knows committed."""
+        """Start the engine. A sole voter campaigns as soon as it has applied all entries known to be committed."""
         self.machine.auth.tokens.begin(self.machine.now)
         self._campaign_at = self.raft.commit_index
         self._maybe_campaign()
@@ -201,17 +201,17 @@ class Engine:
         self.wake()
 
     def propose(self, kind: bytes, raw: bytes, request: object, done: Done | None) -> None:
-        """Propose a write; ``done`` gets the answer, or the error, once it is applied here.
+        """Propose a write. ``done`` gets the response or error once the entry is applied on this member.
 
-        Any member may be asked: one that does not lead sends it to the leader, or keeps it until there is one.
+        A follower forwards the proposal to the leader, or queues it until there is one.
 
-        Hot: one call a client write (benchmark ``put``).
+        Hot: called once per client write (benchmark ``put``).
 
         Args:
-            kind: one of the kinds of entries in ``formats``.
-            raw: the serialized request, stored as it is.
-            request: the parsed request, so that applying need not parse it again; None if there is none.
-            done: the completion, or None when nobody waits.
+            kind: an entry kind from ``log_records``.
+            raw: the serialized request, stored unchanged.
+            request: the parsed request, to avoid parsing it again on apply; may be None.
+            done: the completion callback, or None.
         """
         data = kind + raw
         own = self._own
@@ -228,7 +228,7 @@ class Engine:
             self.wake()
 
     def _propose_slowly(self, data: bytes, request: object, done: Done | None) -> None:
-        """Keep a proposal for the leader, or refuse it."""
+        """Queue a proposal for the leader, or reject it."""
         if self._stopped:
             self._refuse(done, errors.StoppedError())
         elif self._is_busy or self._proposals.forwarded_count >= limits.FORWARDED_MAX:
@@ -243,7 +243,7 @@ class Engine:
             done(error)
 
     def _propose_duty(self, kind: bytes, raw: bytes, request: object, done: Done | None) -> None:
-        """Propose what only the leader may propose: it is not proposed again when this member's term is over."""
+        """Propose a leader-only entry, which is not retried after this member's term ends."""
         try:
             if self._stopped or len(self._own) >= PENDING_PROPOSALS_MAX:
                 raise UncommittedLimitError("too many requests")
@@ -255,18 +255,18 @@ class Engine:
         self.wake()
 
     def propose_conf_change(self, change: ConfChange, done: Done) -> None:
-        """Propose a membership change, as the leader; raises what :meth:`RawNode.propose_conf_change` raises."""
+        """Propose a membership change as the leader. Raises the same errors as :meth:`RawNode.propose_conf_change`."""
         self._own[self.raft.propose_conf_change(change)] = (None, None, done, self._ticks)
         self.wake()
 
     def _in_flight_bytes(self) -> int:
-        """Return about how large the writes are that are proposed and not applied yet."""
+        """Return the approximate size of the writes that are proposed but not yet applied."""
         applied = self.machine.applied_index
         in_log = self.raft.bytes_after(applied) if self.raft.last_index() > applied else 0
         return in_log + self._proposals.forwarded_bytes
 
     def read(self, ready: Reader) -> None:
-        """Call ``ready`` as soon as a read of the local state is linearizable (None), or cannot become so (error)."""
+        """Call ``ready`` with None once a local read is linearizable, or with an error."""
         if self.reads_are_local:
             ready(None)
         elif self._stopped:
@@ -278,16 +278,16 @@ class Engine:
             self.wake()
 
     def fail_reads(self, error: KvError) -> None:
-        """End all reads that wait."""
+        """Fail all pending reads."""
         self._reads.fail(error)
 
     def ask_leader(self, kind: int, payload: bytes, done: Done) -> None:
-        """Make a call to the leader that may be answered twice; this member answers it when it leads.
+        """Send an idempotent request to the leader, or handle it locally if this member is the leader.
 
         Args:
-            kind: one of the kinds in ``leader_calls``.
-            payload: the call's argument.
-            done: the completion.
+            kind: a call kind from ``leader_calls``.
+            payload: the request payload.
+            done: the completion callback.
         """
         if self._stopped:
             done(errors.StoppedError())
@@ -296,12 +296,12 @@ class Engine:
             self.wake()
 
     def transfer_leadership(self, target: int, done: Done) -> None:
-        """Hand leadership over to another member; ``done`` gets ``b""`` once it leads, or the protocol's error."""
+        """Transfer leadership to ``target``. ``done`` gets ``b""`` once it is the leader, or a protocol error."""
         self._leadership_transfer.begin(target, done)
         self.wake()
 
     def step_down(self, done: Done) -> None:
-        """Hand leadership over to the best of the others, if this member leads and there is one, before it stops."""
+        """Before stopping, transfer leadership to the best candidate, if this member is the leader and has one."""
         target = self._leadership_transfer.best(self.leader.lost_lately(self._ticks)) if self.raft.is_leader else 0
         if target:
             self.transfer_leadership(target, done)
@@ -309,7 +309,7 @@ class Engine:
             done(b"")
 
     def add_job(self, steps: Generator[None, None, bytes | list[bytes]], done: Done) -> None:
-        """Take on a long read: a generator that does one bounded slice a step and returns the answer."""
+        """Queue a long-running read: a generator that does one bounded slice per step and returns the response."""
         if self._stopped:
             done(errors.StoppedError())
         else:
@@ -317,7 +317,7 @@ class Engine:
             self.wake()
 
     def step(self, messages: Sequence[Message]) -> None:
-        """Take messages of another member."""
+        """Process Raft messages from a peer."""
         for message in messages:
             if message.type is MessageType.READ_INDEX:
                 self._asked[message.from_id] = self._ticks
@@ -325,62 +325,62 @@ class Engine:
         self.wake()
 
     def unreachable(self, member_id: int) -> None:
-        """Note that messages to a member were lost."""
+        """Report that messages to a peer were dropped."""
         self.leader.note_unreachable(member_id, self._ticks)
         self.raft.report_unreachable(member_id)
-        self.wake()  # a leader finds out at once where to go on
+        self.wake()  # lets a leader probe the peer's log position immediately
 
     def gone(self, member_id: int) -> None:
-        """Note that a member's process has ended: if it led, another one is elected without waiting for the timeout.
+        """Report that a peer's process has exited. If it was the leader, start an election without the usual timeout.
 
-        The members that are left take their turns in the order of their ids, so that they do not split the votes.
+        The remaining voters campaign in id order, staggered to avoid a split vote.
         """
         left = [voter for voter in self.machine.conf_state.voters if voter != member_id]
         if self.raft.leader_id == member_id:
-            turn = left.index(self.member_id) if self.member_id in left else len(left)  # a learner takes none
+            turn = left.index(self.member_id) if self.member_id in left else len(left)  # learners never do
             self.raft.forget_leader(member_id, 1 + 2 * turn)
             self.wake()
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Answer a call of another member."""
+        """Handle a call from a peer."""
         self._asked[member_id] = self._ticks
         handler = self._call_handlers.get(kind)
         if self._stopped:
             done(errors.NotLeaderError())
         elif handler is None:
-            log.warning("member %x made a call of kind %d, which this version does not know", member_id, kind)
+            log.warning("member %x made a call of kind %d, which this version does not support", member_id, kind)
             done(errors.NotCapableError())
         else:
             try:
                 handler(payload, done)
             except (DecodeError, struct.error) as error:
-                done(KvError(f"kvserver: a call of kind {kind} cannot be read: {error}", Code.INVALID_ARGUMENT))
+                done(KvError(f"kvserver: cannot decode a call of kind {kind}: {error}", Code.INVALID_ARGUMENT))
 
     def _take_proposals(self, payload: bytes, done: Done) -> None:
-        """Take proposals that another member sent to the leader."""
+        """Handle proposals forwarded by a follower."""
         done(errors.TooManyRequestsError() if self._is_busy else self._forwarding.take(payload))
         self.wake()
 
     def wants_snapshot(self, message: Message) -> bool:
-        """Return whether the snapshot that a message announces is of use here, before it is streamed."""
+        """Return whether this member needs the snapshot that a message announces, before it is streamed."""
         return not self._stopped and self._snapshot_transfer.wants(message)
 
     def install_snapshot(self, message: Message, chunks: Chunks) -> None:
-        """Take a snapshot of another member in the place of this member's state.
+        """Replace this member's state with a snapshot received from a peer.
 
         Args:
             message: the message that announces the snapshot.
-            chunks: opens the durable file that holds it.
+            chunks: opens the durable snapshot file.
         """
         assert message.snapshot is not None
         self._snapshot_transfer.received(message.snapshot.index, chunks)
         self.step([message])
 
     def tick(self, now: float) -> None:
-        """Let one tick pass.
+        """Advance the logical clock by one tick.
 
         Args:
-            now: monotonic time in seconds; only leases and the tokens of users look at it.
+            now: monotonic time in seconds, used only for leases and auth tokens.
         """
         self.machine.now = now
         self._ticks += 1
@@ -407,7 +407,7 @@ class Engine:
         self.wake()
 
     def request_snapshot(self, done: Done) -> None:
-        """Save a snapshot now, and drop the log before it; ``done`` gets ``b""`` when it is durable."""
+        """Save a snapshot now and truncate the log before it. ``done`` gets ``b""`` once it is durable."""
         if self._stopped:
             done(errors.StoppedError())
             return
@@ -415,7 +415,7 @@ class Engine:
         self.wake()
 
     def persisted(self, write: LogWrite) -> None:
-        """Note that a write is durable."""
+        """Report that a write is durable."""
         self._group_commit.done()
         ready = write.ready
         if ready is not None:
@@ -430,43 +430,43 @@ class Engine:
         self.wake()
 
     def write_failed(self) -> None:
-        """Note that the write under way has failed: this member has to stop."""
+        """Report that the in-flight write failed. The member must stop."""
         self._group_commit.done()
 
     def snapshot_saved(self, order: SnapshotOrder, saved_bytes: int) -> None:
-        """Note that a snapshot file is durable; its marker goes into the log next, and only then it counts."""
+        """Report that a snapshot file is durable. It takes effect once its marker is written to the log."""
         self._snapshots.saved(order, saved_bytes)
         self.wake()
 
     def snapshot_failed(self, error: KvError) -> None:
-        """Note that a snapshot could not be saved; the log is kept and the next one will be tried in its time."""
+        """Report that a snapshot could not be saved. The log is kept until the next scheduled snapshot."""
         self._snapshots.failed(error)
         self.wake()
 
     def drain(self) -> None:
-        """Refuse what comes from now on; what is under way goes on."""
+        """Reject new requests, but let in-flight requests finish."""
         self._stopped = True
         self._accepting = False
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it refuses what comes, for good."""
+        """Whether the engine permanently rejects new requests."""
         return self._stopped
 
     @property
     def is_drained(self) -> bool:
-        """Whether nobody waits for an answer any more."""
+        """Whether no requests are pending."""
         return not (
             self._proposals or self._reads or self._leader_calls or self.member_changes or self._jobs.is_awaited
         )
 
     def stop(self) -> None:
-        """Refuse what comes from now on and answer all who wait."""
+        """Reject new requests and fail all pending ones."""
         self.drain()
         self.reads_are_local = False
         error = errors.StoppedError()
         untold, self._answers = self._answers, []
-        for waiting, _ in untold:  # the disk failed meanwhile
+        for waiting, _ in untold:  # left over after a disk failure
             waiting(error)
         for _, _, done, _ in self._proposals.clear():
             if done is not None:
@@ -483,31 +483,31 @@ class Engine:
     # -- turns ----------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Ask for a turn, or for one more pass of the turn that is under way."""
+        """Request a turn, or another iteration of the current turn."""
         self.turn_wanted = True
         if not self._in_turn:
             self._in_turn = True
             self.on_turn_wanted()
 
     def begin_turn(self) -> bool:
-        """Begin a turn that was not asked for, before something is brought in.
+        """Begin an unrequested turn, before passing in an input.
 
         Returns:
-            False if a turn was asked for already, or is under way: that one will do.
+            False if a turn is already requested or running; that turn will process the input.
         """
         begun = not self._in_turn
         self._in_turn = True
         return begun
 
     def end_turn(self) -> None:
-        """End a turn: the next input, or what this turn had no time to apply, asks the shell for another one."""
+        """End a turn. Request another one immediately if committed entries were deferred."""
         self._in_turn = False
         if self._has_applied_enough:
             self._has_applied_enough = False
             self.wake()
 
     def ready(self) -> Output | None:
-        """Send what may leave at once, and return what the shell has to do now, or None."""
+        """Send the messages that need no persist, and return the shell's next work, or None."""
         self.turn_wanted = False
         raft = self.raft
         if self._reads.waiting:
@@ -528,10 +528,10 @@ class Engine:
             if committed:
                 self._applier.entries += committed
                 if committed[-1].index < raft.commit_index:
-                    self.turn_wanted = True  # the core hands out so many at a time
+                    self.turn_wanted = True  # the core returns committed entries in limited batches
             if ready.read_states:
                 self._reads.confirm(ready.read_states)
-                self.turn_wanted = True  # reads that arrived meanwhile can ask for their index
+                self.turn_wanted = True  # reads that arrived meanwhile can now request an index
             if ready.needs_persist:
                 writing.want(ready)
         elif not (
@@ -546,15 +546,15 @@ class Engine:
         return output
 
     def _send(self, messages: list[Message]) -> None:
-        """Send messages, and a snapshot beside them to each member that needs entries which are dropped."""
+        """Send messages, and stream a snapshot to each peer that needs compacted entries."""
         if any(message.type is MessageType.SNAPSHOT for message in messages):
             for message in messages:
                 if message.type is MessageType.SNAPSHOT:
-                    self._snapshot_transfer.send(message, self.transport)  # before anything more is applied
+                    self._snapshot_transfer.send(message, self.transport)  # before further entries are applied
             messages = [message for message in messages if message.type is not MessageType.SNAPSHOT]
-        # A message wakes its receiver, which may take the processor from this member while it answers clients. A member
-        # that has asked nothing lately has no client that waits for news of commits: the news goes along with the next
-        # entries.
+        # A message wakes its receiver, which may take the CPU from this member while it serves clients. A peer that
+        # made no recent request has no client waiting for the commit index, so its commit update is deferred and
+        # piggybacked on the next entries.
         lately = self._ticks - limits.ASKED_LATELY_TICKS
         asked = self._asked
         news = [
@@ -570,11 +570,11 @@ class Engine:
         self.transport.send(messages)
 
     def _install(self, index: int) -> Generator[None, None, bytes]:
-        """Load a snapshot of another member that is durable and recorded in the log."""
+        """Load a received snapshot that is durable and recorded in the log."""
         is_installed = yield from self._snapshot_transfer.install(index)
         self._installs -= 1
         if is_installed:
-            # The snapshot includes entries that this member did not see: its own proposals may be among them or not.
+            # The snapshot covers entries that this member never saw, so the outcome of its proposals is unknown.
             for _, _, done, _ in self._proposals.forget_former():
                 if done is not None:
                     done(errors.TimeoutLeaderFailError())
@@ -585,9 +585,9 @@ class Engine:
         return b""
 
     def apply(self) -> None:
-        """Apply committed entries, as many as the turn has time for; :meth:`tell` tells of them.
+        """Apply committed entries, up to the turn's budget. :meth:`tell` publishes the results.
 
-        Hot: the loop runs once a client write (benchmark ``put``).
+        Hot: the loop runs once per client write (benchmark ``put``).
         """
         if self._applier.is_due and not self._has_applied_enough:
             last = self._applier.apply(self._answers)
@@ -596,7 +596,7 @@ class Engine:
             self._has_applied_enough = self._applier.is_due
 
     def tell(self) -> list[tuple[Done, Result]]:
-        """Tell watchers and readers what was applied; return the results, and who waits for each."""
+        """Notify watchers and readers of the applied entries; return the results with their completion callbacks."""
         self.machine.watchable.flush()
         reads = self._reads
         while reads.is_due(self.machine.applied_index):
@@ -608,7 +608,7 @@ class Engine:
         return answers
 
     def work(self) -> bool:
-        """Do one bounded slice of long work; return whether there is more."""
+        """Run one bounded slice of long-running work; return whether more remains."""
         if self._applier.has_steps:
             ended = self._applier.step()
             if ended is not None:
@@ -620,7 +620,7 @@ class Engine:
                 self.wake()
             return True
         if self._installs and self._applier.is_due:
-            return False  # a turn is coming; a received snapshot may replace the state only after it
+            return False  # a turn is pending, and a received snapshot may replace the state only after it
         more = self._jobs.work()
         if self.admission.waiting:
             self.admission.advance()
@@ -628,7 +628,7 @@ class Engine:
 
     @property
     def is_amid_entry(self) -> bool:
-        """Whether an entry that takes many steps is being applied."""
+        """Whether a multi-step entry is being applied."""
         return self._applier.has_steps
 
     @property
@@ -636,11 +636,11 @@ class Engine:
         """Whether :meth:`work` has something to do."""
         return self._applier.has_steps or bool(self._jobs) or self.machine.watchable.has_work
 
-    # -- what it is -----------------------------------------------------------------------------------------------
+    # -- status ---------------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads, as of the last turn."""
+        """Whether this member is the leader, as of the last turn."""
         return self.leader.is_self
 
     @property
@@ -655,44 +655,44 @@ class Engine:
 
     @property
     def is_serving(self) -> bool:
-        """Whether this member serves: it has caught up with the others, and published where clients reach it."""
+        """Whether this member has caught up and published its client URLs."""
         return self.background_tasks.is_published
 
     @property
     def is_writing(self) -> bool:
-        """Whether a write of the log is under way: it was ordered, and is not known to be durable."""
+        """Whether a log write is in flight."""
         return self._group_commit.under_way is not None
 
     @property
     def is_removed(self) -> bool:
-        """Whether this member was removed from the cluster, and has to end.
+        """Whether this member was removed from the cluster and must exit.
 
-        A removed member goes on for a while if no other member tells it to end: a member that does not know yet that
-        the removal is committed needs this member's vote, and would be stuck for ever without it.
+        Unless a peer tells it to exit, a removed member keeps running for a while. A peer that does not yet know that
+        the removal is committed needs this member's vote, and would otherwise be stuck forever.
         """
         return self._removed_ticks > limits.REMOVED_ELECTION_TIMEOUTS * self.settings.election_ticks
 
     @property
     def pending_count(self) -> int:
-        """Proposals that wait for their entry to be applied."""
+        """The number of proposals waiting to be applied."""
         return len(self._proposals)
 
     @property
     def proposals_failed(self) -> int:
-        """Proposals that were refused, or ran out of time."""
+        """The number of proposals that were rejected or timed out."""
         return self._refused + self._forwarding.failed
 
     @property
     def reads_failed(self) -> int:
-        """Reads that could not become linearizable in time."""
+        """The number of linearizable reads that timed out."""
         return self._reads.failed
 
     @property
     def reads_slow(self) -> int:
-        """Requests for a read index that were made again."""
+        """The number of read index requests that were retried."""
         return self._reads.slow
 
-    # -- inside ---------------------------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------------------------
 
     @property
     def _lags(self) -> bool:
@@ -700,7 +700,7 @@ class Engine:
 
     @property
     def _is_busy(self) -> bool:
-        """Whether this leader has as much to do as it may have."""
+        """Whether this member is the leader and is overloaded."""
         return self.leader.is_self and (self._lags or len(self._own) >= PENDING_PROPOSALS_MAX)
 
     def _maybe_campaign(self) -> None:
@@ -725,25 +725,25 @@ class Engine:
         self.on_members()
 
     def _applied(self, last: Entry) -> None:
-        """Draw the consequences of a batch of entries."""
+        """Update the engine after applying a batch of entries."""
         machine = self.machine
         if last.term != machine.applied_term:
             if self._proposals.elsewhere:
                 self._proposals.passed(last.term)
-                self.wake()  # some may have to be proposed again
+                self.wake()  # some proposals may need a retry
             if self.leader.is_self and last.term == self.leader.term:
                 machine.lessor.resume(machine.now, self.settings.election_timeout_seconds)
         self._came_to(last.index, last.term)
 
     def _watch_disk(self) -> None:
-        """Hand leadership over when the disk stands still."""
+        """Transfer leadership if the disk is stalled."""
         ticks = self._group_commit.ticks
         if disk_is_stuck(ticks, self.settings.election_ticks):
             log.warning("the log has been waiting for the disk for %d ticks", ticks)
             self.step_down(lambda result: None)
 
     def _came_to(self, applied: int, term: int) -> None:
-        """Note that the state includes all entries up to ``applied``, by applying them or by a snapshot."""
+        """Record that the state includes all entries up to ``applied``, after an apply or a snapshot install."""
         machine = self.machine
         machine.applied_index = applied
         machine.applied_term = term
@@ -755,13 +755,13 @@ class Engine:
             for change in machine.conf_changes:
                 machine.conf_state = self.raft.apply_conf_change(change)
             machine.conf_changes.clear()
-            self.reads_are_local = False  # until the new configuration says so
+            self.reads_are_local = False  # re-evaluated under the new configuration
             self._set_peers()
             self.wake()
         if self._campaign_at is not None:
             self._maybe_campaign()
         if not self.reads_are_local or machine.corrupt:
-            # A learner, or one that was removed, may have applied more than this member, and answered clients.
+            # A learner or a removed member may have applied more than this member and responded to clients.
             self.reads_are_local = (
                 self.is_alone
                 and applied >= self.raft.commit_index
@@ -778,7 +778,7 @@ class Engine:
             self.wake()
 
     def _drop_entries(self, applied: int) -> None:
-        """Let applied entries leave memory, but for those that a lagging member may ask for."""
+        """Drop applied entries from memory, except those that a lagging member may need."""
         raft = self.raft
         needless = applied
         if not self.is_alone:
@@ -789,7 +789,7 @@ class Engine:
             or needless - raft.first_index() >= limits.RAFT_LOG_SLACK_ENTRIES
         ):
             raft.compact(self._snapshot_transfer.needless(needless))
-            if applied >= raft.commit_index:  # else the rest of a backlog would stay until the next write
+            if applied >= raft.commit_index:  # otherwise the rest of a backlog would stay until the next write
                 self._drop_at_bytes = raft.log.bytes_total + limits.RAFT_LOG_SLACK_BYTES
         self._drop_at = raft.first_index() + limits.RAFT_LOG_SLACK_ENTRIES
 
@@ -811,7 +811,7 @@ class Engine:
         self.answer(self.member_id, kind, payload, done)
 
     def _leadership_changed(self) -> None:
-        """Draw the consequences of another leader, role or term."""
+        """Handle a change of leader, role or term."""
         raft = self.raft
         machine = self.machine
         led, last_term = self.leader.is_self, self.leader.term
@@ -819,7 +819,7 @@ class Engine:
         leads = self.leader.is_self
         self.reads_are_local = False
         self._forwarding.leader_changed()
-        # The last leader may never answer what it was asked: ask again.
+        # The previous leader may never respond, so retry its requests.
         self._reads.ask_again()
         self._leader_calls.repeat()
         self._leadership_transfer.check()
@@ -839,7 +839,7 @@ class Engine:
         self.wake()
 
     def _expire_requests(self) -> None:
-        """Answer those who waited too long; proposals keep their place in the log, their outcome is unknown."""
+        """Time out overdue requests. Their proposals stay in the log, so the outcome is unknown."""
         oldest = self._ticks - self.settings.request_timeout_ticks
         late = self._proposals.expire(oldest)
         if late:

@@ -1,10 +1,10 @@
-"""What a member carries out on its state: committed entries, and long work in slices.
+"""Applies committed entries, and runs long jobs in slices.
 
-:class:`EntryApplier` applies committed entries in order. Most are applied at one go, as many as one turn has time for.
-An entry that changes very many keys takes many steps (``state_machine.LongEntry``). Meanwhile the entries behind it
-wait, and so does all other long work: what one step has prepared must still be true at the next step.
+:class:`EntryApplier` applies committed entries in order, as many per turn as the budget allows. An entry that changes
+very many keys takes multiple steps (``state_machine.LongEntry``). It blocks later entries and all other jobs, because
+the state must not change between its steps.
 
-:class:`JobQueue` holds the other long work: compactions, large reads, hashes, loading a received snapshot.
+:class:`JobQueue` runs the other long jobs: compactions, large reads, hashes and snapshot installs.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ log = logging.getLogger(__name__)
 
 
 class EntryApplier:
-    """Committed entries on their way into the state, and who gets their results."""
+    """Applies committed entries and matches their results to pending proposals."""
 
     def __init__(self, machine: StateMachine, proposals: PendingProposals) -> None:
         self._machine = machine
         self._proposals = proposals
         self._long: tuple[Entry, LongEntry] | None = None
         self.entries: list[Entry] = []
-        """Committed and not applied yet."""
+        """Entries that are committed but not yet applied."""
 
     @property
     def is_due(self) -> bool:
@@ -42,16 +42,16 @@ class EntryApplier:
 
     @property
     def has_steps(self) -> bool:
-        """Whether an entry that takes many steps is under way: :meth:`step` has something to do."""
+        """Whether a multi-step entry is in progress, so that :meth:`step` has work to do."""
         return self._long is not None
 
     def apply(self, answers: list[tuple[Done, Result]]) -> Entry | None:
-        """Apply as many entries as a turn has time for, up to one that takes many steps; return the last one applied.
+        """Apply entries up to the turn's budget or the first multi-step entry; return the last entry applied.
 
-        Hot: the loop runs once a client write (benchmark ``put``).
+        Hot: the loop runs once per client write (benchmark ``put``).
 
         Args:
-            answers: gets the results, for those who wait.
+            answers: the list to which (completion, result) pairs are appended.
         """
         due = self.entries
         self.entries = behind = due[APPLY_ENTRIES_AT_ONCE:]
@@ -89,7 +89,7 @@ class EntryApplier:
         return last
 
     def step(self) -> tuple[Entry, Done | None, Result] | None:
-        """Do one step of the entry under way; after the last, return the entry, who waits for it, and the result."""
+        """Run one step of the current entry. After the last step, return the entry, its completion and its result."""
         assert self._long is not None
         entry, job = self._long
         try:
@@ -105,10 +105,10 @@ class EntryApplier:
 
 
 class JobQueue:
-    """Long work that does one bounded slice a call, so that nothing else waits for long.
+    """Runs long jobs one bounded slice at a time, so that they never block the loop for long.
 
-    A few jobs take turns and the others wait: so a short job still overtakes a long one, and not every job holds what
-    it has found so far.
+    A few jobs run round-robin while the rest wait. A short job can thus overtake a long one, but only a few jobs hold
+    partial results in memory.
     """
 
     def __init__(self) -> None:
@@ -120,22 +120,22 @@ class JobQueue:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether somebody waits for the answer of a job."""
+        """Whether a caller is waiting for the result of any job."""
         return any(job.done is not None for job in (*self._running, *self._waiting))
 
     def extend(self, jobs: Iterable[Job]) -> None:
-        """Take on jobs that change the state: if one fails, the member has to stop."""
+        """Queue jobs that change the state. If one fails, the member must stop."""
         self._waiting.extend(jobs)
 
     def add_read(self, steps: Generator[None, None, Answer], done: Done) -> None:
-        """Take on a read: if it fails, only ``done`` learns of it."""
+        """Queue a read. A failure is reported only to ``done``."""
         if len(self._waiting) >= limits.PENDING_JOBS_MAX:
             done(errors.TooManyRequestsError())
         else:
             self._waiting.append(Job(_isolated(steps), done))
 
     def work(self) -> bool:
-        """Do one slice of the next job; return whether there is more to do."""
+        """Run one slice of the next job; return whether more work remains."""
         running, waiting = self._running, self._waiting
         while waiting and len(running) < limits.JOBS_AT_ONCE:
             running.append(waiting.popleft())
@@ -157,7 +157,7 @@ class JobQueue:
             job.done(result)
 
     def fail(self, error: KvError) -> None:
-        """End all jobs, and answer all who wait for one."""
+        """Cancel all jobs and fail their callers."""
         jobs = [*self._running, *self._waiting]
         self._running.clear()
         self._waiting.clear()
@@ -168,7 +168,7 @@ class JobQueue:
 
 
 def _isolated(steps: Generator[None, None, Answer]) -> Generator[None, None, Answer]:
-    """Turn any exception of a read into an error for its client: a read must not stop the member."""
+    """Convert any exception in a read to an error for its client, so that a read cannot stop the member."""
     try:
         return (yield from steps)
     except KvError:

@@ -1,8 +1,7 @@
-"""Questions between members, beside Raft's messages: their kinds, and those that only the leader can answer.
+"""Non-Raft RPCs between members: the call kinds, and retried calls to the leader.
 
-A member that answers a kind of call says so with ``Engine.register_call``. :class:`LeaderCalls` makes calls to the
-leader, whoever that is, and repeats them. Writes are forwarded by ``proposals``, which has rules of its own for sending
-them again.
+Handlers are registered with ``Engine.register_call``. :class:`LeaderCalls` sends calls to the current leader and
+retries them. Writes are forwarded by ``proposals``, which has its own retry rules.
 """
 
 from __future__ import annotations
@@ -15,35 +14,35 @@ from kvserver.errors import KvError
 from kvserver.node.core.transport import Done, NotAskedError, Result
 
 PROPOSE = 1
-"""Append these proposals to the log. Made by ``proposals`` alone, which knows when it may be made again."""
+"""Append proposals to the log. Sent only by ``proposals``, which knows when a retry is safe."""
 LEASE_KEEP_ALIVE = 2
-"""Renew a lease: a LeaseKeepAliveRequest, answered by a LeaseKeepAliveResponse."""
+"""Renew a lease. Request: the 8-byte lease id; response: the 8-byte TTL."""
 LEASE_TIME_TO_LIVE = 3
-"""Tell what is left of a lease: a LeaseTimeToLiveRequest, answered by a LeaseTimeToLiveResponse."""
+"""Get a lease's remaining TTL. Request: LeaseTimeToLiveRequest; response: LeaseTimeToLiveResponse."""
 MEMBER_CHANGE = 32
-"""Change the membership: a ConfChange of one member, answered by a MemberListResponse without a header."""
+"""Change the membership. Request: a single-member ConfChange; response: MemberListResponse without a header."""
 HASH = 33
-"""Hash the state at a revision; see ``node.corruption``. Made to all members, not only to the leader."""
+"""Hash the state at a revision; see ``node.corruption``. Sent to all members, not only the leader."""
 KNOWS_SETTINGS = 40
-"""Nothing, answered by nothing: a member that knows this call knows ``formats.SETTINGS``. Made to all members."""
+"""An empty probe: a member that handles it supports ``log_records.SETTINGS``. Sent to all members."""
 SIGN = 41
-"""Sign certificates or revocation lists; JSON both ways, as are the next two. See ``cluster.signer``."""
+"""Sign certificates or revocation lists. This call and the next two use JSON. See ``cluster.signer``."""
 WANT_KEYS = 42
-"""Send the authorities' keys to a voter. Made to all voters."""
+"""Ask for the CA keys to be sent to a voter. Sent to all voters."""
 TAKE_KEYS = 43
-"""Keep the authorities' keys. Made to the voter that wanted them."""
+"""Deliver the CA keys. Sent to the voter that asked for them."""
 ADMIT = 44
-"""Make a machine a spare: an ``Applicant`` of ``cluster.formation``, answered by nothing."""
+"""Admit a machine as a spare. Request: an ``Applicant``; the response is empty."""
 REPORT = 45
-"""Tell how a self-healing cluster is: nothing, answered by a ReportResponse."""
+"""Get the status of a self-healing cluster. The request is empty; response: ReportResponse."""
 RESIZE = 46
-"""Change how many voters it should have: a ResizeRequest, answered by a ReportResponse."""
+"""Change the target number of voters. Request: ResizeRequest; response: ReportResponse."""
 
 CallHandler = Callable[[bytes, Done], None]
-"""Answers one kind of call: gets its payload, and the completion for the answer."""
+"""Handles one kind of call, given its payload and completion callback."""
 
 _REPEATED = (errors.NotLeaderError, errors.NoLeaderError, errors.TimeoutConnectionLostError, NotAskedError)
-"""Errors after which a call is made again."""
+"""Errors after which a call is retried."""
 
 
 class _Call:
@@ -57,10 +56,9 @@ class _Call:
 
 
 class LeaderCalls:
-    """The calls to the leader that are not answered yet.
+    """Pending calls to the leader.
 
-    Each is made again after an election or a lost connection, until its time is over: so only calls that may be
-    answered twice belong here.
+    Each call is retried after an election or a lost connection until it times out, so it must be idempotent.
     """
 
     def __init__(self) -> None:
@@ -68,13 +66,13 @@ class LeaderCalls:
         self._next = 0
         self._refused: list[int] = []
         self.waiting: list[int] = []
-        """The numbers of the calls that are to be made."""
+        """The numbers of the calls waiting to be sent."""
 
     def __len__(self) -> int:
         return len(self._open)
 
     def add(self, kind: int, payload: bytes, done: Done, now: int) -> None:
-        """Take on a call."""
+        """Queue a call."""
         if len(self._open) >= limits.FORWARDED_MAX:
             done(errors.TooManyRequestsError())
             return
@@ -83,11 +81,11 @@ class LeaderCalls:
         self._next += 1
 
     def withdraw(self, done: Done) -> None:
-        """Forget the call with this completion: it is not made again, and not answered."""
+        """Cancel the call with this completion callback. It is neither retried nor completed."""
         self._open = {number: call for number, call in self._open.items() if call.done is not done}
 
     def make(self, send: Callable[[int, bytes, Done], None]) -> None:
-        """Make the calls that wait, by ``send(kind, payload, done)``."""
+        """Send the queued calls with ``send(kind, payload, done)``."""
         waiting, self.waiting = self.waiting, []
         for number in waiting:
             call = self._open.get(number)
@@ -95,7 +93,7 @@ class LeaderCalls:
                 send(call.kind, call.payload, partial(self._answered, number))
 
     def repeat(self) -> None:
-        """Make all calls again, since there is another leader; a late answer to an earlier attempt still counts."""
+        """Requeue all calls after a leader change. A late response to an earlier attempt is still accepted."""
         self.waiting = list(self._open)
         self._refused = []
 
@@ -108,13 +106,13 @@ class LeaderCalls:
             call.done(result)
 
     def tick(self) -> None:
-        """Let the calls that were refused be made again."""
+        """Requeue the rejected calls."""
         if self._refused:
             self.waiting += self._refused
             self._refused = []
 
     def expire(self, oldest: int, error: KvError) -> None:
-        """End the calls that came at tick ``oldest`` or before."""
+        """Fail the calls queued at or before tick ``oldest``."""
         late = []
         for number, call in self._open.items():
             if call.since > oldest:
@@ -124,7 +122,7 @@ class LeaderCalls:
             call.done(error)
 
     def fail(self, error: KvError) -> None:
-        """End all calls."""
+        """Fail all calls."""
         calls, self._open = self._open, {}
         for call in calls.values():
             call.done(error)

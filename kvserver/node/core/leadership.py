@@ -1,16 +1,16 @@
-"""Who leads, why that changes, and leadership transfer.
+"""Leader tracking and leadership transfer.
 
-Another member leads although the old leader lives when
+A running leader is replaced when:
 
-- the old leader's heartbeats did not arrive for an election timeout, or it heard no quorum for as long: the network,
-  or a loop that stood still (``raft/core.py``; the log says "heard no quorum");
-- its disk stood still (:func:`disk_is_stuck`): it hands over by itself;
-- it was told to stop, or to hand over to a chosen member (``kvctl move-leader``): :class:`LeadershipTransfer`;
-- its machine refused a connection, so the others took its process for ended (``Engine.gone``);
-- it was removed from the cluster.
+- its heartbeats do not arrive, or it does not hear from a quorum, for an election timeout, because of the network or a
+  stalled loop (see ``raft/core.py``, which logs the lost quorum);
+- its disk is stalled (:func:`disk_is_stuck`), in which case it transfers leadership itself;
+- it is shut down, or asked to transfer leadership (``kvctl move-leader``): :class:`LeadershipTransfer`;
+- its host refuses a connection, so its peers assume that the process has exited (``Engine.gone``);
+- it is removed from the cluster.
 
-A member asks :class:`LeaderTracker` whether it leads. The tracker also knows since when, and which members could not be
-reached, and so can tell a client why its request ran out of time.
+:class:`LeaderTracker` records the current leader, when it last changed, and which peers were unreachable. From this it
+derives the reason for a request timeout.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ from kvserver.raft import RawNode
 
 
 class LeaderTracker:
-    """Who leads as of the last turn, since when, and which members could not be reached.
+    """The leader as of the last turn, the time of the last leader change, and the unreachable peers.
 
-    The Raft core may know of a newer leader: until the engine's next turn, the member acts in the role that the tracker
-    has.
+    The Raft core may already know a newer leader. Until the next turn, the member acts in the role recorded here.
 
     Args:
-        member_id: this member.
-        term: its Raft term.
+        member_id: this member's id.
+        term: the current Raft term.
         election_ticks: the election timeout.
     """
 
@@ -41,17 +40,17 @@ class LeaderTracker:
         self._unreachable: dict[int, int] = {}
         self._since = 0
         self.id = 0
-        """0 when there is no leader."""
+        """The leader's id, or 0 if there is none."""
         self.is_self = False
-        """Whether this member leads."""
+        """Whether this member is the leader."""
         self.term = term
         self.changes = 0
-        """How many leaders there were."""
+        """The number of leader changes seen."""
         self.on_leaderless: list[Callable[[], None]] = []
         """Called at every tick while there has been no leader for three election timeouts."""
 
     def note(self, leader_id: int, term: int, now: int) -> None:
-        """Note who leads ``term``, at tick ``now``."""
+        """Record the leader of ``term`` at tick ``now``."""
         self.term = term
         if leader_id == self.id:
             return
@@ -62,7 +61,7 @@ class LeaderTracker:
         self._since = now
 
     def note_unreachable(self, member_id: int, now: int) -> None:
-        """Note that messages to a member were lost."""
+        """Record that messages to a peer were dropped."""
         self._unreachable[member_id] = now
 
     def lost_lately(self, now: int) -> set[int]:
@@ -74,16 +73,16 @@ class LeaderTracker:
         return not self.id and now - self._since >= self._election_ticks
 
     def tick(self, now: int) -> None:
-        """Call those who need a leader if there has been none for long."""
+        """Run the ``on_leaderless`` callbacks if there has been no leader for three election timeouts."""
         if not self.id and now - self._since >= 3 * self._election_ticks:
             for callback in self.on_leaderless:
                 callback()
 
     def timeout(self, since: int, voters: tuple[int, ...]) -> KvError:
-        """Return the error for requests that came at tick ``since`` and ran out of time.
+        """Return the timeout error for requests that arrived at tick ``since``.
 
-        The texts are etcd's, and so are their reasons: the leader changed while the request was under way; or the way
-        from this member to the leader, or from the leader to a quorum, was broken since the request came; or neither.
+        As in etcd, there are three cases: the leader changed during the request; the connection from this member to the
+        leader, or from the leader to a quorum, failed after the request arrived; or neither.
         """
         if self._since - 2 * self._election_ticks < since < self._since:
             return errors.TimeoutLeaderFailError()
@@ -93,20 +92,20 @@ class LeaderTracker:
 
 
 def disk_is_stuck(waiting_ticks: int, election_ticks: int) -> bool:
-    """Return whether a leader is to hand over now, because its log has been waiting for the disk for so many ticks.
+    """Return whether a leader whose log write has been pending for ``waiting_ticks`` should transfer leadership.
 
-    The heartbeats go on, so the others would never notice; and while they can commit without this member, its clients
-    would wait for ever, and before long everybody, since a leader that lags takes nothing. True once an election
-    timeout: an attempt to hand over takes that long.
+    Heartbeats continue, so the followers would never notice. They can still commit, but this member's clients would
+    hang, and soon all others too, because a lagging leader rejects proposals. Returns True once per election timeout,
+    which is how long a transfer attempt takes.
     """
     return waiting_ticks >= limits.STUCK_ELECTION_TIMEOUTS * election_ticks and waiting_ticks % election_ticks == 0
 
 
 class LeadershipTransfer:
-    """The leadership transfer under way, and who waits for its end.
+    """The leadership transfer in progress, and the callers waiting for it.
 
-    The Raft core does the work: it brings the target's log up to date, refuses proposals meanwhile (they wait, and go
-    to the next leader), and gives up after an election timeout.
+    The Raft core does the work: it brings the target's log up to date, drops proposals meanwhile (they are queued for
+    the next leader), and aborts after an election timeout.
     """
 
     def __init__(self, raft: RawNode) -> None:
@@ -115,9 +114,9 @@ class LeadershipTransfer:
         self._waiting: list[Done] = []
 
     def begin(self, target: int, done: Done) -> None:
-        """Hand leadership over to ``target``; ``done`` gets ``b""`` once this member knows that ``target`` leads.
+        """Transfer leadership to ``target``. ``done`` gets ``b""`` once this member sees ``target`` as the leader.
 
-        The errors are the protocol's: not leader, bad leader transferee, leader transfer timeout.
+        The errors are etcd's: not leader, bad leader transferee, and leader transfer timeout.
         """
         raft = self._raft
         if not raft.is_leader:
@@ -134,7 +133,7 @@ class LeadershipTransfer:
             raft.transfer_leader(target)
 
     def best(self, unreachable: set[int]) -> int:
-        """Return who should lead next: of the voters that were heard of, the one with most of the log; 0 for nobody."""
+        """Return the recently active voter with the longest log, or 0 if there is none."""
         raft = self._raft
         progress = raft.status().progress
         able = [
@@ -145,7 +144,7 @@ class LeadershipTransfer:
         return -max(able)[1] if able else 0
 
     def check(self) -> None:
-        """End the transfer if there is another leader, or if the Raft core gave up."""
+        """Complete the transfer if the leader has changed or the Raft core has aborted it."""
         if not self._target:
             return
         raft = self._raft
@@ -155,7 +154,7 @@ class LeadershipTransfer:
             self._end(errors.LeaderTransferTimeoutError())
 
     def fail(self, error: KvError) -> None:
-        """End the transfer with an error."""
+        """Fail the transfer."""
         self._end(error)
 
     def _end(self, result: bytes | KvError) -> None:

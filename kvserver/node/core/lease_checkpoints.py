@@ -1,17 +1,17 @@
-"""Lease checkpoints: the leader logs how much of a lease is left, so that a restart or an election keeps its time.
+"""Lease checkpoints: the leader replicates each lease's remaining TTL, so that it survives restarts and elections.
 
-Without a checkpoint, every new leader gives a lease its full TTL, and a lease that is longer than the time between two
-restarts never ends (etcd PR 9924). The rules:
+Without checkpoints, every new leader resets a lease to its full TTL, so a lease longer than the time between restarts
+never expires (etcd PR 9924). The rules:
 
 - A lease is checkpointed once it has gone without renewal for 40 % of its TTL, or for five minutes. Clients renew after
-  a third of the TTL, so an ordinary session costs no log write.
-- A lease that was granted or renewed under this leader may have a live holder. Its checkpoint is never below the grace
-  period, so a lease of up to that TTL has none, and its holder gets the full TTL to reconnect after a failover. Only a
-  lease that this leader took over and nobody has renewed since counts down to zero.
-- A renewal of a checkpointed lease is acknowledged only after the checkpoint was cleared through the log. So no lease
-  ends earlier than its last acknowledged renewal promised.
+  a third of the TTL, so a normal session causes no log writes.
+- A lease granted or renewed under this leader may have a live holder, so its checkpoint is never below the grace
+  period. A lease with a TTL up to that period has no checkpoint, and its holder gets the full TTL to reconnect after a
+  failover. Only an inherited lease that has not been renewed since counts down to zero.
+- A renewal of a checkpointed lease is acknowledged only after the checkpoint is cleared through the log, so no lease
+  expires earlier than its last acknowledged renewal promised.
 
-The time without a leader does not count: nobody could renew then.
+Time without a leader does not count, because clients cannot renew then.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from kvserver.raft import RawNode
 
 
 class LeaseCheckpoints:
-    """Proposes and clears checkpoints, as the leader.
+    """Proposes and clears lease checkpoints on the leader.
 
     Args:
-        raft: holds the entries that are not applied yet.
+        raft: holds the unapplied entries.
         machine: holds the leases.
-        settings: whether to checkpoint. Checkpoints of other leaders are honoured and cleared in any case.
-        propose_duty: proposes an entry for as long as this member leads.
+        settings: whether to write checkpoints. Those of other leaders are always honoured and cleared.
+        propose_duty: proposes a leader-only entry, valid for the current term.
     """
 
     def __init__(
@@ -53,13 +53,13 @@ class LeaseCheckpoints:
         self._settings = settings
         self._propose_duty = propose_duty
         self._unvisited: list[Lease] = []
-        """What is left of the present sweep over all leases."""
+        """The leases not yet visited by the current sweep."""
         self._proposed: dict[int, object] = {}
-        """The leases whose checkpoint may be in the log and not applied yet, each with its latest batch."""
+        """The leases with a possibly unapplied checkpoint in the log, mapped to their latest batch."""
         self._is_proposing = False
 
     def tick(self) -> None:
-        """Checkpoint those that are due among the next slice of leases."""
+        """Checkpoint the leases that are due in the next slice of the sweep."""
         if self._is_enabled and not self._is_proposing:
             leases = self._unvisited = self._unvisited or self._lessor.all()
             some = leases[-limits.LEASE_LIST_SLICE :]
@@ -67,7 +67,7 @@ class LeaseCheckpoints:
             self._propose(some, at_shutdown=False)
 
     def before_shutdown(self) -> None:
-        """Checkpoint the long leases now, due or not; none gets less than the grace period by this."""
+        """Checkpoint long leases now, even if not due. No lease is left with less than the grace period."""
         if self._is_enabled and self._lessor.promoted:
             self._propose(self._lessor.all()[: limits.LEASE_CHECKPOINTS_AT_SHUTDOWN_MAX], at_shutdown=True)
 
@@ -76,7 +76,7 @@ class LeaseCheckpoints:
         return lease_id in self._lessor.checkpoints or lease_id in self._proposed
 
     def clear(self, lease_id: int, done: Callable[[errors.KvError | None], None]) -> None:
-        """Remove the checkpoint of a lease that was just renewed; on :class:`NotLeaderError` the renewal is retried."""
+        """Clear the checkpoint of a lease that was just renewed. On :class:`NotLeaderError` the renewal is retried."""
         batch = self._proposed.get(lease_id)
 
         def applied(result: Result) -> None:
@@ -89,7 +89,7 @@ class LeaseCheckpoints:
         self._propose_duty(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints([(lease_id, 0)]), None, applied)
 
     def deposed(self) -> None:
-        """Forget this term. Its entries are applied or overwritten before this member confirms a renewal again."""
+        """Reset after losing leadership. This term's entries are applied or overwritten before the next renewal."""
         self._unvisited = []
         self._proposed.clear()
         self._is_proposing = False
@@ -100,7 +100,7 @@ class LeaseCheckpoints:
         return (
             self._settings.lease_checkpoints
             and self._raft.is_leader
-            and machine.applied_term == self._raft.term  # else a lease may not have its checkpointed time yet
+            and machine.applied_term == self._raft.term  # otherwise an earlier checkpoint may still be unapplied
             and knows_format_4(machine.membership.cluster_version)
         )
 
@@ -112,7 +112,7 @@ class LeaseCheckpoints:
         if lease.is_inherited:
             left -= self._settings.election_timeout_seconds  # the next leader adds its own extension
         recorded = self._lessor.checkpoints.get(lease.lease_id, lease.ttl)
-        # Only the first checkpoint costs the holder a write, so the later ones may come more often.
+        # Only the first checkpoint makes the next renewal a write, so later ones can be more frequent.
         share = limits.LEASE_CHECKPOINT_FIRST_SHARE if recorded == lease.ttl else limits.LEASE_CHECKPOINT_NEXT_SHARE
         if not at_shutdown and recorded - left < min(share * recorded, limits.LEASE_CHECKPOINT_SECONDS):
             return 0

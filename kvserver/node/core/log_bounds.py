@@ -1,7 +1,7 @@
-"""How many bytes the log may take, on disk and in memory. The bounds follow the quota and the memory budget.
+"""Size limits of the log on disk and in memory, derived from the quota and the memory budget.
 
-On disk a member keeps the log since the snapshot before the newest one: two snapshot intervals, rounded up to whole
-segments, and the preallocated next segment. In memory it keeps applied entries only for members that lag.
+On disk, a member keeps the log since its second-newest snapshot: two snapshot intervals rounded up to whole segments,
+plus the preallocated next segment. In memory, it keeps applied entries only for lagging members.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class LogBounds:
 
     @property
     def inflight_bytes(self) -> int:
-        """Appends that may be in flight to one follower: one that stalls leaves copies of them in a send buffer."""
+        """The limit on in-flight appends per follower. A stalled follower leaves copies of them in a send buffer."""
         return min(max(self.kept_bytes, limits.RAFT_MESSAGE_BYTES_MAX), limits.RAFT_INFLIGHT_BYTES_MAX)
 
     @classmethod

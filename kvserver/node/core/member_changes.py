@@ -1,23 +1,23 @@
-"""Membership changes: any member takes the request, the leader judges the change and proposes it.
+"""Membership changes: any member accepts the request, and the leader validates and proposes it.
 
-Only the leader knows how far the other members are and whether it hears of them, so changes are judged there, one after
-the other, each only when the change before is applied. A member whose leader is lost meanwhile sends the same request
-to the next leader. So a leader reports success for a change that is in effect already. A change that comes too late
-from the start (the member was removed long ago) is refused by the member that takes it, before it asks the leader.
+Only the leader knows the progress and liveness of its peers, so it validates the changes, each after the previous one
+is applied. If the leader is lost, the request is resent to the next leader, so a leader reports success for a change
+that is already in effect. A change that was in effect before the request arrived (such as removing a member that is
+long gone) is rejected by the receiving member before it contacts the leader.
 
-What is impossible in any case (a member that is not there) stands in ``membership``. The leader also refuses what is
-possible and might cost the cluster its quorum, with etcd's rules and errors:
+Invalid changes (such as an unknown member) are rejected in ``membership``. The leader also rejects valid changes that
+could lose quorum, with etcd's rules and errors:
 
-- a member is added only if those that are heard of are a quorum of the larger cluster too, and a voter only if those
-  that have ever started are one;
-- a voter is removed only if the started members that remain are a quorum, and so are those that are heard of; a member
-  that is down anyway can always be removed;
-- a learner is promoted only when it has at least nine tenths of the leader's log.
+- a member is added only if the active members form a quorum of the enlarged cluster, and a voter only if the started
+  members do too;
+- a voter is removed only if the remaining started members form a quorum, and so do the remaining active ones; a member
+  that is down can always be removed;
+- a learner is promoted only if it has at least 90 % of the leader's log.
 
-``--strict-reconfig-check=false`` switches the first two rules off, for repairs.
+``--strict-reconfig-check=false`` disables the first two rules, for repairs.
 
-A member without a majority cannot ask a leader, and tells the reason from the members that it knows. A change that was
-refused so, or whose client's deadline has passed, is not sent to a leader any more.
+A member without a quorum has no leader to ask, and derives the error from its local membership. A change rejected this
+way, or past its client's deadline, is never sent to a leader afterwards.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from kvserver.raft import ConfChange, ConfChangeError, ConfChangeType, ProposalD
 
 @dataclass(eq=False, slots=True)
 class _Taken:
-    """A change that a client of this member waits for."""
+    """A change that a client of this member is waiting for."""
 
     change: ConfChange
     done: Done
     ticks_max: float
     ticks: int = 0
     leader_call: Done | None = None
-    """The completion of the call to the leader; None until a majority has answered."""
+    """The completion of the call to the leader; None until the read index has succeeded."""
 
 
 class _Request:
-    """A change that waits at the leader, and how many heartbeats the others had answered when it came."""
+    """A change queued on the leader, with each peer's count of heartbeat responses when it arrived."""
 
     __slots__ = ("change", "done", "heartbeats", "ticks")
 
@@ -67,16 +67,16 @@ class _Request:
 
 
 class MemberChanges:
-    """Membership changes that were asked for, and are not proposed yet.
+    """Membership changes that are requested but not yet proposed.
 
     Args:
-        raft: tells which members are heard of, and how far they are.
-        machine: holds the members.
-        settings: the timeouts, and whether to be strict.
-        propose: proposes a change; raises what :meth:`RawNode.propose_conf_change` raises.
-        ask_leader: makes a call to the leader, whoever that is; this member answers itself when it leads.
-        withdraw: takes such a call back, given its completion.
-        read: tells when the members here are up to date.
+        raft: provides the peers' liveness and progress.
+        machine: holds the membership.
+        settings: the timeouts, and whether strict checks are enabled.
+        propose: proposes a change; raises the same errors as :meth:`RawNode.propose_conf_change`.
+        ask_leader: sends a call to the current leader, which may be this member.
+        withdraw: cancels such a call, given its completion callback.
+        read: calls back once the local membership is up to date.
     """
 
     def __init__(
@@ -106,12 +106,12 @@ class MemberChanges:
     # -- any member -----------------------------------------------------------------------------------------------
 
     def request(self, change: ConfChange, done: Done, timeout_seconds: float | None = None) -> None:
-        """Carry out a change of one member.
+        """Request a single-member change.
 
         Args:
-            change: made by one of the functions in :mod:`kvserver.node.core.membership`.
-            done: gets the members after it, as a MemberListResponse without a header, or why there was no change.
-            timeout_seconds: how long the client waits, if it says so.
+            change: created by one of the functions in :mod:`kvserver.node.core.membership`.
+            done: gets the resulting members as a MemberListResponse without a header, or the error.
+            timeout_seconds: the client's timeout, if it has one.
         """
         tick_seconds = self._settings.election_timeout_seconds / self._settings.election_ticks
         taken = _Taken(change, done, math.inf if timeout_seconds is None else timeout_seconds // tick_seconds)
@@ -143,16 +143,16 @@ class MemberChanges:
                 self._end(taken, self._refusal_without_quorum(taken.change))
 
     def _give_up(self, taken: _Taken) -> None:
-        """Keep a change from being made, unless it is in the log or with another member already."""
+        """Cancel a change, unless it is already in the log or was sent to another member."""
         if taken.leader_call is not None:
             self._withdraw(taken.leader_call)
             for request in [request for request in self._requests if request.change == taken.change]:
                 self._requests.remove(request)
-                request.done(errors.NotLeaderError())  # whoever else asked for the same change asks again
+                request.done(errors.NotLeaderError())  # other requesters of the same change retry
         self._end(taken, errors.DeadlineExceededError())
 
     def _refusal_without_quorum(self, change: ConfChange) -> KvError:
-        """Return why a change is refused by a member that hears of too few others."""
+        """Return the error for a change requested on a member that has no quorum."""
         membership = self._machine.membership
         try:
             if change.changes[0].type is ConfChangeType.ADD_NODE and not change.context:
@@ -164,7 +164,7 @@ class MemberChanges:
         return errors.UnhealthyError()
 
     def _refusal_of_repetition(self, change: ConfChange) -> KvError | None:
-        """Return what is wrong with a change that somebody else has made before."""
+        """Return the error for a change that is already in effect, or None."""
         if not self._is_in_effect(change):
             return None
         if change.changes[0].type is ConfChangeType.REMOVE_NODE:
@@ -174,22 +174,22 @@ class MemberChanges:
     # -- leading --------------------------------------------------------------------------------------------------
 
     def answer(self, payload: bytes, done: Done) -> None:
-        """Take a request, as the leader."""
+        """Handle a request on the leader."""
         try:
             change = ConfChange.decode(payload)
-            MemberMessage.FromString(change.context)  # what cannot be read must not stand in the queue
+            MemberMessage.FromString(change.context)  # reject a malformed context before it is queued
         except ConfChangeError as error:
             done(KvError(f"kvserver: {error}", Code.INVALID_ARGUMENT))
             return
         if len(change.changes) != 1:
-            done(KvError("kvserver: a request changes one member", Code.INVALID_ARGUMENT))
+            done(KvError("kvserver: a request must change exactly one member", Code.INVALID_ARGUMENT))
             return
         heartbeats = {member: one.heartbeats for member, one in self._raft.status().progress.items()}
         self._requests.append(_Request(change, done, heartbeats))
         self._advance()
 
     def tick(self, is_leaderless: bool) -> None:
-        """Let one tick pass; ``is_leaderless`` says that there has been no leader for an election timeout."""
+        """Advance by one tick. ``is_leaderless`` means that there has been no leader for an election timeout."""
         for taken in list(self._taken):
             self._tick_taken(taken, is_leaderless)
         if not self._requests:
@@ -201,14 +201,14 @@ class MemberChanges:
             self._requests.popleft().done(errors.RequestTimeoutError())
 
     def fail(self, error: KvError) -> None:
-        """Answer all who wait."""
+        """Fail all queued requests."""
         waiting = [request.done for request in self._requests]
         self._requests.clear()
         for done in waiting:
             done(error)
 
     def _advance(self) -> None:
-        """Propose the first change if it can be judged now, or refuse it."""
+        """Propose or reject the first queued change, if it can be validated now."""
         requests = self._requests
         while requests:
             request = requests[0]
@@ -226,17 +226,17 @@ class MemberChanges:
             except ConfChangeError as error:
                 result = KvError(f"kvserver: {error}", Code.FAILED_PRECONDITION)
             except ProposalDroppedError:
-                return  # an earlier change is not applied yet, or leadership is being handed over
+                return  # an earlier change is not applied yet, or a leadership transfer is in progress
             except KvError as error:
                 result = error
             requests.popleft()
             request.done(result)
 
     def _check(self, request: _Request) -> bool:
-        """Return whether a change may be made; False if that cannot be said yet.
+        """Validate a change; return False if it cannot be decided yet.
 
         Raises:
-            KvError: it may not.
+            KvError: the change is rejected.
         """
         progress = self._raft.status().progress
         change = request.change
@@ -245,7 +245,7 @@ class MemberChanges:
         if is_promotion:
             check_is_ready(single.node_id, {member: one.match for member, one in progress.items()}, self._raft.id)
         if self._settings.strict_reconfig_check and single.type is not ConfChangeType.UPDATE_NODE:
-            # Only what is heard from now on counts: who was there a moment ago may have died since.
+            # Count only heartbeats since the request arrived: a peer that was active just before may have died.
             before = request.heartbeats
             heard_of = {member for member, one in progress.items() if one.heartbeats > before.get(member, 0)}
             heard_of.add(self._raft.id)
@@ -257,7 +257,7 @@ class MemberChanges:
         return True
 
     def _is_in_effect(self, change: ConfChange) -> bool:
-        """Return whether a change needs nothing to be done, since it was made before."""
+        """Return whether a change has already been made."""
         (single,) = change.changes
         membership = self._machine.membership
         if single.type is ConfChangeType.REMOVE_NODE:
@@ -272,7 +272,7 @@ class MemberChanges:
     def _proposed(self, request: _Request) -> Done:
         def done(result: Result) -> None:
             if isinstance(result, errors.LeaderChangedError):
-                result = errors.NotLeaderError()  # it did not happen and will not: the next leader can be asked
+                result = errors.NotLeaderError()  # the change will never be applied, so retry on the next leader
             request.done(result if isinstance(result, KvError) else self._members())
             self._advance()
 
@@ -284,16 +284,16 @@ class MemberChanges:
 
 
 def check_is_wise(membership: Membership, change: ConfChange, heard_of: Collection[int]) -> None:
-    """Refuse a change that might cost the cluster its quorum.
+    """Reject a change that could cause a loss of quorum.
 
     Args:
-        membership: the members as they are.
-        change: of one member.
-        heard_of: the members that the leader has heard of lately, itself included.
+        membership: the current members.
+        change: a single-member change.
+        heard_of: the recently active members, including the leader.
 
     Raises:
-        MemberNotEnoughStartedError: too few of the members that would remain have ever started.
-        UnhealthyError: too few of them run.
+        MemberNotEnoughStartedError: too few of the resulting members have ever started.
+        UnhealthyError: too few of them are active.
     """
     (single,) = change.changes
     voters = [member for member in membership.members() if not member.is_learner]
@@ -309,20 +309,20 @@ def check_is_wise(membership: Membership, change: ConfChange, heard_of: Collecti
 
 
 def _check_growth(voters: list[Member], heard_of: Collection[int], *, is_promotion: bool) -> None:
-    started = sum(_is_started(member) for member in voters) + is_promotion  # a learner that is promoted has started
+    started = sum(_is_started(member) for member in voters) + is_promotion  # a promoted learner has started
     count = len(voters) + 1
     if is_promotion:
         if started < count // 2 + 1:
             raise errors.MemberNotEnoughStartedError
         return
-    # One member that gets a second: the way back from a snapshot or a forced new cluster to three.
+    # Allow growing from one member to two, as needed after a restore or --force-new-cluster.
     if (started, count) != (1, 2) and started < count // 2 + 1:
         raise errors.MemberNotEnoughStartedError
     _check_quorum_with_one_more(voters, heard_of)
 
 
 def _check_quorum_with_one_more(voters: list[Member], heard_of: Collection[int]) -> None:
-    """Refuse a newcomer without which too few run: it may never start. A learner will vote one day, so it counts."""
+    """Reject a new member that would be needed for quorum, as it may never start. Learners count as future voters."""
     running = sum(member.member_id in heard_of for member in voters)
     if len(voters) > 1 and running < (len(voters) + 1) // 2 + 1:
         raise errors.UnhealthyError
@@ -333,23 +333,23 @@ def _check_removal(voters: list[Member], member_id: int, heard_of: Collection[in
     if sum(map(_is_started, remaining)) < len(remaining) // 2 + 1:
         raise errors.MemberNotEnoughStartedError
     if member_id not in heard_of:
-        return  # it is no part of the quorum that works
+        return  # it is not part of the active quorum
     running = sum(member.member_id in heard_of for member in voters)
     if running - 1 < 1 + (len(voters) - 1) // 2:
         raise errors.UnhealthyError
 
 
 def check_is_ready(learner_id: int, matches: Mapping[int, int], leader_id: int) -> None:
-    """Refuse to promote a learner that still has to catch up.
+    """Reject the promotion of a learner that has not caught up.
 
     Args:
-        learner_id: whom to promote.
-        matches: by member, up to which index its log is known to equal the leader's.
-        leader_id: the leader.
+        learner_id: the learner to promote.
+        matches: the match index of each member.
+        leader_id: the leader's id.
 
     Raises:
         MemberNotFoundError: there is no such member.
-        LearnerNotReadyError: it lags behind.
+        LearnerNotReadyError: the learner is lagging.
     """
     if learner_id not in matches:
         raise errors.MemberNotFoundError

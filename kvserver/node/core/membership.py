@@ -1,8 +1,8 @@
-"""Who belongs to the cluster: the members, their URLs, and the stable hashes that name them.
+"""Cluster membership: the members, their URLs, and how their ids are derived.
 
-State of the replicated machine: changed only by applying entries, so every member holds the same.
-Ids are computed as etcd computes them (first eight bytes of SHA-1 over the sorted peer URLs and the cluster token; the
-cluster's over the sorted member ids), so that the same flags give the same ids on both.
+This is replicated state, changed only by applying entries, so it is the same on every member.
+Ids are computed as in etcd, so that the same flags give the same ids: the first eight bytes of the SHA-1 of the sorted
+peer URLs and the cluster token for a member, and of the sorted member ids for the cluster.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvserver.raft import ConfChange, ConfChangeSingle, ConfChangeType
 from kvserver.version import OLDEST_CLUSTER_VERSION
 
 MANY_LEARNERS_VERSION = "3.7.0"
-"""The cluster version from which on the leader's ``--max-learners`` alone decides how many there may be."""
+"""The first cluster version in which only the leader's ``--max-learners`` limits the number of learners."""
 
 
 def member_id_of(peer_urls: Iterable[str], token: str) -> int:
@@ -29,12 +29,12 @@ def member_id_of(peer_urls: Iterable[str], token: str) -> int:
 
 
 def cluster_id_of(member_ids: Iterable[int], content: bytes = b"") -> int:
-    """Compute the cluster's id from the ids of its first members.
+    """Compute the cluster id from the ids of the initial members.
 
     Args:
-        member_ids: their ids.
-        content: what identifies the data that the cluster begins with; empty if it begins with none. Members that begin
-            with other data, or went on with older data, then belong to another cluster.
+        member_ids: the initial member ids.
+        content: identifies the cluster's initial data; empty if there is none. Members that start from different data,
+            or kept running on older data, then get a different cluster id.
     """
     data = b"".join(member_id.to_bytes(8, "big") for member_id in sorted(member_ids)) + content
     return int.from_bytes(hashlib.sha1(data, usedforsecurity=False).digest()[:8], "big")
@@ -51,7 +51,7 @@ class Member:
     is_learner: bool = False
 
     def message(self) -> MemberMessage:
-        """Return the member as the protocol shows it."""
+        """Return the member as a protobuf message."""
         return MemberMessage(
             ID=self.member_id,
             name=self.name,
@@ -62,16 +62,16 @@ class Member:
 
     @classmethod
     def from_message(cls, message: MemberMessage) -> Member:
-        """Build a member from the protocol's form."""
+        """Build a member from a protobuf message."""
         return cls(message.ID, tuple(message.peerURLs), message.name, tuple(message.clientURLs), message.isLearner)
 
 
 class Membership:
-    """The members by id, the ids that were removed, and the version and settings that the cluster agreed on.
+    """The members by id, the removed ids, the cluster version and the cluster settings.
 
     Attributes:
-        settings: what ``kvserver.cluster`` keeps outside the key space. Empty until the cluster has a join token, which
-            it gets only when all members understand settings.
+        settings: the data that ``kvserver.cluster`` keeps outside the key space. Empty until the cluster has a join
+            token, which requires all members to support settings.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Membership:
         return [self._members[member_id] for member_id in sorted(self._members)]
 
     def removed(self) -> list[int]:
-        """Return the ids of members that were removed, in order; none of them ever comes back."""
+        """Return the sorted ids of the removed members. These ids are never reused."""
         return sorted(self._removed)
 
     def get(self, member_id: int) -> Member | None:
@@ -103,14 +103,14 @@ class Membership:
         return member_id in self._removed
 
     def change(self, change: ConfChange) -> None:
-        """Put one membership change into effect.
+        """Apply a membership change.
 
         Args:
-            change: of one member. Its context is the member as an etcdserverpb.Member; adding a voter without one is
-                the promotion of a learner.
+            change: a single-member change. Its context is the member as an etcdserverpb.Member; adding a voter without
+                a context promotes a learner.
 
         Raises:
-            KvError: it is not possible now; nothing has changed.
+            KvError: the change is invalid; the membership is unchanged.
         """
         (single,) = change.changes
         member_id = single.node_id
@@ -128,20 +128,20 @@ class Membership:
         self._members[member_id] = member
 
     def check(self, change: ConfChange, learners_max: int | None = None) -> None:
-        """Refuse a change that is not possible from here.
+        """Reject a change that is invalid for the current membership.
 
-        The leader asks before it proposes, and every member when the change is applied: the membership may have changed
-        in between.
+        The leader checks before proposing, and every member checks again on apply, because the membership may have
+        changed in between.
 
         Args:
-            change: of one member.
-            learners_max: what the leader allows; None when the change is applied, where no flag may decide.
+            change: a single-member change.
+            learners_max: the leader's limit; None on apply, which must not depend on local flags.
 
         Raises:
-            MemberNotFoundError: no such member, or it was removed.
-            MemberExistsError, PeerUrlExistsError: what is to be added is there already.
-            TooManyLearnersError: there is a learner that has to be promoted or removed first.
-            MemberNotLearnerError: what is to be promoted votes already.
+            MemberNotFoundError: the member does not exist or was removed.
+            MemberExistsError, PeerUrlExistsError: the member or one of its peer URLs already exists.
+            TooManyLearnersError: a learner must be promoted or removed first.
+            MemberNotLearnerError: the member to promote is already a voter.
         """
         (single,) = change.changes
         member_id = single.node_id
@@ -163,25 +163,25 @@ class Membership:
         urls = {url for member in others for url in member.peer_urls}
         newcomer = MemberMessage.FromString(change.context)
         if newcomer.isLearner and newcomer.name:
-            return  # judged by ``cluster.policy``: a spare may have the URL of the voter that it replaces; see ``move``
+            return  # validated by the cluster policy: a spare may reuse the URL of the voter it replaces; see ``move``
         if not urls.isdisjoint(newcomer.peerURLs):
             raise errors.PeerUrlExistsError
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             learners = sum(member.is_learner for member in others)
             if is_too_old(self.cluster_version or OLDEST_CLUSTER_VERSION, MANY_LEARNERS_VERSION):
-                learners_max = LEARNERS_MAX  # members of the release before refuse a second one when it is applied
+                learners_max = LEARNERS_MAX  # the previous release rejects a second learner on apply
             if learners_max is not None and learners >= learners_max:
                 raise errors.TooManyLearnersError
 
     def publish(self, member_id: int, name: str, client_urls: Iterable[str]) -> None:
-        """Note the name and client URLs of a started member; an unknown id changes nothing, as it was removed."""
+        """Record a started member's name and client URLs. An unknown id belongs to a removed member and is ignored."""
         member = self._members.get(member_id)
         if member is not None:
             self._members[member_id] = replace(member, name=name, client_urls=tuple(client_urls))
 
 
 def addition(member: Member) -> ConfChange:
-    """Return the change that takes a member in, as a voter or a learner."""
+    """Return the change that adds a voter or a learner."""
     kind = ConfChangeType.ADD_LEARNER_NODE if member.is_learner else ConfChangeType.ADD_NODE
     return ConfChange((ConfChangeSingle(kind, member.member_id),), context=member.message().SerializeToString())
 
@@ -192,12 +192,12 @@ def removal(member_id: int) -> ConfChange:
 
 
 def promotion(member_id: int) -> ConfChange:
-    """Return the change that makes a learner vote."""
+    """Return the change that promotes a learner."""
     return ConfChange((ConfChangeSingle(ConfChangeType.ADD_NODE, member_id),))
 
 
 def update(member_id: int, peer_urls: Iterable[str]) -> ConfChange:
-    """Return the change that gives a member other peer URLs."""
+    """Return the change that updates a member's peer URLs."""
     return _update(MemberMessage(ID=member_id, peerURLs=peer_urls))
 
 

@@ -1,13 +1,13 @@
-"""What has to be on the disk, and when: the writes of the log, and the member's own snapshots.
+"""Decides what to persist and when: log writes and the member's own snapshots.
 
-The engine hands its shell one :class:`Output` a turn: a :class:`LogWrite`, a :class:`SnapshotOrder`, both or neither.
-:class:`GroupCommit` puts the writes together, one at a time. :class:`SnapshotSchedule` says when the state is saved.
+The engine gives its shell an :class:`Output` with a :class:`LogWrite`, a :class:`SnapshotOrder`, both or neither.
+:class:`GroupCommit` batches the writes, one at a time. :class:`SnapshotSchedule` decides when to take a snapshot.
 
-A snapshot counts, and the log before it can go, once the log says so::
+A snapshot is *committed*, and the log before it can be deleted, once its marker is in the log::
 
-    wanted --order()--> being saved --saved()--> marker to be written --marked()--> counts
-                            |
-                            +-------failed()--> the log is kept, the next snapshot is tried in its time
+    wanted --order()--> saving --saved()--> marker pending --marked()--> committed
+                          |
+                          +-------failed()--> the log is kept until the next scheduled snapshot
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvserver.raft import HardState, RawNode, Ready
 
 @dataclass(slots=True)
 class LogWrite:
-    """What one write of the log has to make durable: typed record payloads, in order."""
+    """One log write: the typed record payloads to make durable, in order."""
 
     records: list[tuple[int, bytes]]
     ready: Ready | None
@@ -34,12 +34,12 @@ class LogWrite:
     first_entry_index: int = 0
     """Index of the first entry among the records, or 0."""
     installed_index: int = 0
-    """Index of the snapshot of another member that counts from this write on, or 0: the log before it can go."""
+    """Index of the received snapshot that this write commits, or 0. The log before it can be deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotOrder:
-    """A snapshot to save: the state at ``index``, produced lazily in chunks while the engine goes on."""
+    """A snapshot to save: the state at ``index``, serialized lazily in chunks while the engine keeps running."""
 
     index: int
     term: int
@@ -48,19 +48,19 @@ class SnapshotOrder:
 
 @dataclass(slots=True)
 class Output:
-    """One turn's orders to the shell."""
+    """The I/O that the shell must start in one turn."""
 
     write: LogWrite | None = None
     snapshot: SnapshotOrder | None = None
 
 
 class SnapshotSchedule:
-    """When the member's own state is saved, who waits for that, and which saved snapshot does not count yet.
+    """Schedules the member's own snapshots, and tracks their waiters and pending marker.
 
     Args:
         machine: holds the state.
-        count: entries after which a snapshot is due.
-        log_bytes: bytes of entries after which a snapshot is due, however few entries that are.
+        count: the number of entries that triggers a snapshot.
+        log_bytes: the log growth that triggers a snapshot, regardless of the entry count.
     """
 
     def __init__(self, machine: StateMachine, count: int, log_bytes: int) -> None:
@@ -77,34 +77,34 @@ class SnapshotSchedule:
         self.bytes_since = machine.replayed_bytes
         """Bytes of entries written since the last snapshot began."""
         self.marker: tuple[int, int] | None = None
-        """Index and term of a saved snapshot that does not count yet."""
+        """Index and term of a saved snapshot whose marker is not written yet."""
 
     @property
     def is_due(self) -> bool:
-        """Whether a snapshot is to be ordered now."""
+        """Whether a snapshot should be started now."""
         return self._wanted and not self._running
 
     def request(self, done: Done) -> None:
-        """Want a snapshot now; ``done`` gets ``b""`` when a snapshot that began after this call counts."""
+        """Request a snapshot. ``done`` gets ``b""`` once a snapshot started after this call is committed."""
         self._wishes.append(done)
         self._wanted = True
 
     def applied(self, index: int) -> bool:
-        """Note that the state includes the entries up to ``index``; return whether that makes a snapshot due."""
+        """Record the applied index; return whether a snapshot is now due."""
         if self._running:
             return False
         if index - self._index >= self._count and self.bytes_since >= self._bytes - limits.SNAPSHOT_SMALL_BYTES:
             self._wanted = True
         elif self.bytes_since >= self._log_bytes:
-            # In proportion to the store, which may have shrunk since the last snapshot: that bounds both the log and
-            # the write amplification.
+            # Scale with the store, which may have shrunk since the last snapshot. This bounds both the log size and the
+            # write amplification.
             size = self._machine.store.size_bytes
             if self.bytes_since >= max(min(self._bytes, size), size // limits.SNAPSHOT_STATE_SHARE):
                 self._wanted = True
         return self._wanted
 
     def order(self) -> SnapshotOrder:
-        """Begin the snapshot that is due."""
+        """Start the snapshot that is due."""
         self._wanted = False
         self._running = True
         self.bytes_since = 0
@@ -114,22 +114,22 @@ class SnapshotSchedule:
         return SnapshotOrder(machine.applied_index, machine.applied_term, machine.snapshot())
 
     def saved(self, order: SnapshotOrder, saved_bytes: int) -> None:
-        """Note that the file is durable; its marker is to be written."""
+        """Record that the snapshot file is durable, and queue its marker."""
         self.marker = (order.index, order.term)
         self._index = max(self._index, order.index)
         self._bytes = max(saved_bytes, self._state_bytes // limits.SNAPSHOT_STATE_SHARE)
 
     def installed(self, index: int) -> None:
-        """Note that the state came from another member, and is saved already."""
+        """Record that a received snapshot was installed, so the state is already saved."""
         self._index = max(self._index, index)
         self.bytes_since = 0
 
     def marked(self) -> None:
-        """Note that the marker is durable."""
+        """Record that the marker is durable."""
         self._ended(b"")
 
     def failed(self, error: KvError) -> None:
-        """Note that the snapshot could not be saved."""
+        """Record that the snapshot could not be saved."""
         self._index = self._machine.applied_index
         self._ended(error)
 
@@ -140,7 +140,7 @@ class SnapshotSchedule:
             done(result)
 
     def stop(self, error: KvError) -> None:
-        """Begin no snapshot any more, and answer all who wait for one."""
+        """Cancel the pending snapshot and fail all waiters."""
         self._wanted = False
         waiters = [*self._waiters, *self._wishes]
         self._waiters = []
@@ -150,11 +150,10 @@ class SnapshotSchedule:
 
 
 class GroupCommit:
-    """Writes of the log: one at a time, and all that arrives meanwhile goes into the next one.
+    """Group commit: one log write is in flight at a time, and everything that arrives meanwhile joins the next.
 
-    The marker of a saved snapshot goes along with what the Raft core wants written, or alone if the core wants nothing
-    written. What the core wants written while a marker is written alone waits until the marker is durable; the core's
-    messages do not wait.
+    A snapshot marker is written with the Raft core's next records, or alone if there are none. While a marker is
+    written alone, the core's records wait until it is durable, but its messages do not.
     """
 
     def __init__(self, raft: RawNode, snapshots: SnapshotSchedule) -> None:
@@ -162,21 +161,21 @@ class GroupCommit:
         self._snapshots = snapshots
         self._held: Ready | None = None
         self.under_way: LogWrite | None = None
-        """The write that was ordered and is not durable yet."""
+        """The in-flight write."""
         self.ticks = 0
-        """For how long that write has taken."""
+        """The age of the in-flight write, in ticks."""
 
     @property
     def is_due(self) -> bool:
-        """Whether there is something to write, and no write under way."""
+        """Whether there is something to write and no write is in flight."""
         return self.under_way is None and (self._held is not None or self._snapshots.marker is not None)
 
     def want(self, ready: Ready) -> None:
-        """Take on what the Raft core wants written, for the next write."""
+        """Queue the Raft core's records for the next write."""
         self._held = ready
 
     def next(self) -> LogWrite:
-        """Put the next write together; it is under way from now on."""
+        """Build the next write and mark it as in flight."""
         ready, self._held = self._held, None
         records: list[tuple[int, bytes]] = []
         first_index = 0
@@ -198,7 +197,7 @@ class GroupCommit:
         if marker is not None:
             marker_index, term = marker
             raft = self._raft
-            # The log before the snapshot is about to go, and the last hard state may stand in it: write it again.
+            # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
             hard_state = HardState(raft.term, raft.vote, raft.commit_index)
             records.append((log_records.HARD_STATE, log_records.encode_hard_state(hard_state)))
             records.append((log_records.SNAPSHOT_MARKER, log_records.encode_marker(marker_index, term)))
@@ -206,11 +205,11 @@ class GroupCommit:
         return write
 
     def done(self) -> None:
-        """Note that the write under way is durable."""
+        """Record that the in-flight write has finished."""
         self.under_way = None
         self.ticks = 0
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance by one tick."""
         if self.under_way is not None:
             self.ticks += 1

@@ -1,25 +1,24 @@
-r"""Writes on their way through the log: who waits for which entry, and how a follower forwards them to the leader.
+r"""Pending proposals, and their forwarding from followers to the leader.
 
-A client's proposal is answered by the member that took it, once that member has applied the entry itself: so a client
-reads its own write there. Where a proposal waits (:class:`PendingProposals`)::
+The member that accepted a proposal responds only after it has applied the entry itself, which gives read-your-writes on
+that member. The states of a proposal (:class:`PendingProposals`)::
 
-    waiting --(this member leads)---> own: by the index of its entry, in this term
-       ^  \---(another leads)-------> sent: by the identity that its entry carries
-       |                               former: by index and term, after this member stopped leading
-       +--- the leader refused it, or its term is over and its entry was not applied
+    waiting --(this member leads)---> own: keyed by entry index, in this term
+       ^  \---(another leads)-------> sent: keyed by the proposal id in its entry
+       |                               former: keyed by index and term, after this member lost leadership
+       +--- the leader rejected it, or its term ended and its entry was not applied
 
-:class:`ProposalForwarding` brings what waits to the leader, and takes what comes from other members when this one
-leads.
+:class:`ProposalForwarding` sends waiting proposals to the leader, and on the leader appends those of the followers.
 
-No proposal is done twice, and none is lost silently:
+No proposal is applied twice, and none is lost silently:
 
-- A batch is sent to the leader *of a term*. Only the leader of that term takes it, and takes each batch once. So
-  entries with the proposals of a term can only stand in the log as entries of that term.
-- Terms in the log never go back. So when an entry of a later term is applied, what was proposed in an earlier term and
-  was not applied before will never be: it is proposed again, and an election costs a client time but no error.
-- Identities are never used again: the proposer's incarnation (random, drawn at its start) and a sequence number.
-- What was proposed for the leader's own duties (``data`` None) is not proposed again: the next leader decides anew.
-- When a snapshot takes the place of entries, the fate of what was proposed before it is unknown, and said to be.
+- A batch is addressed to the leader *of a term*. Only that leader accepts it, and only once. So a proposal sent in a
+  term can only appear in the log as an entry of that term.
+- Terms in the log never decrease. Once an entry of a later term is applied, unapplied proposals of earlier terms never
+  will be. They are proposed again, so an election delays a client but causes no error.
+- Proposal ids are unique: the proposer's incarnation (chosen randomly at startup) and a sequence number.
+- Leader-only proposals (``data`` is None) are not retried: the next leader decides again.
+- When a snapshot replaces entries, earlier proposals fail with an error that says that their outcome is unknown.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from kvserver.node.core.transport import Done, NotAskedError, Result, Transport
 from kvserver.raft import Entry, ProposalDroppedError, RawNode, UncommittedLimitError
 
 Proposal = tuple[bytes | None, object, Done | None, int]
-"""What stands in the log (None: not to be proposed again), the parsed request, who waits, and since which tick."""
+"""The entry data (None if it must not be retried), the parsed request, the completion and the arrival tick."""
 
 Place = TypeVar("Place", tuple[int, int], bytes)
 
@@ -44,7 +43,7 @@ _IDENTITY = struct.Struct(">QQ")  # incarnation, sequence number
 _BATCH = struct.Struct("<QI")  # term, count; then the lengths
 
 _NOT_TAKEN = (errors.NotLeaderError, NotAskedError)
-"""Answers of a leader that say that a batch of proposals was not appended, and will not be."""
+"""Errors that guarantee that a batch of proposals was not appended and never will be."""
 
 
 def encode_batch(term: int, datas: list[bytes]) -> bytes:
@@ -54,16 +53,16 @@ def encode_batch(term: int, datas: list[bytes]) -> bytes:
 
 
 def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
-    """Decode a batch into its term and its entries' data.
+    """Decode a batch into its term and the data of its entries.
 
     Raises:
-        KvError: it is not a batch.
+        KvError: the batch is malformed.
     """
     try:
         term, count = _BATCH.unpack_from(payload)
         lengths = struct.unpack_from(f"<{count}I", payload, _BATCH.size)
     except struct.error as error:
-        raise KvError(f"kvserver: a batch of proposals of {len(payload)} bytes is cut off") from error
+        raise KvError(f"kvserver: a batch of proposals of {len(payload)} bytes is truncated") from error
     position = _BATCH.size + 4 * count
     datas = []
     for length in lengths:
@@ -74,17 +73,17 @@ def decode_batch(payload: bytes) -> tuple[int, list[bytes]]:
         or position != len(payload)
         or any(data[:1] != log_records.FORWARDED or len(data) < 18 for data in datas)
     ):
-        raise KvError("kvserver: a batch of proposals is not of this format")
+        raise KvError("kvserver: a batch of proposals is malformed")
     if not all(log_records.is_forwardable(data[log_records.FORWARDED_BYTES :]) for data in datas):
-        # In the log it would end every member that does not know it, at every start.
+        # Once in the log, an unknown kind would crash every member that does not support it, at every start.
         raise errors.NotCapableError
     return term, datas
 
 
 class PendingProposals:
-    """Who waits for which entry.
+    """Matches log entries to the proposals waiting for them.
 
-    ``own`` is the hot path: ``Engine.propose`` writes it and ``EntryApplier.apply`` reads it, without a call.
+    ``own`` is on the hot path: ``Engine.propose`` and ``EntryApplier.apply`` access it directly.
     """
 
     def __init__(self, incarnation: int) -> None:
@@ -92,10 +91,10 @@ class PendingProposals:
         self._sequence = 0
         self.own: dict[int, Proposal] = {}
         self.waiting: deque[Proposal] = deque()
-        self._former: dict[tuple[int, int], tuple[int, Proposal]] = {}  # by index and term: several may claim an index
+        self._former: dict[tuple[int, int], tuple[int, Proposal]] = {}  # by index and term: indexes can repeat
         self._sent: dict[bytes, tuple[int, Proposal]] = {}
         self.elsewhere = False
-        """Whether an entry may be waited for that this leader did not append itself: the one test of the hot path."""
+        """Whether proposals outside ``own`` may be waiting for an entry. The hot path checks only this flag."""
         self._taken: dict[int, _Taken] = {}
 
     def __len__(self) -> int:
@@ -103,19 +102,19 @@ class PendingProposals:
 
     @property
     def forwarded_count(self) -> int:
-        """Proposals that depend on another leader."""
+        """The number of proposals that depend on another leader."""
         return len(self.waiting) + len(self._former) + len(self._sent)
 
     @property
     def forwarded_bytes(self) -> int:
-        """What the proposals that depend on another leader would write."""
+        """The total size of the proposals that depend on another leader."""
         sent = (proposal for places in (self._former, self._sent) for _, proposal in places.values())
         return sum(len(data) for data, *_ in (*self.waiting, *sent) if data is not None)
 
-    # -- the side that proposes -----------------------------------------------------------------------------------
+    # -- proposing ------------------------------------------------------------------------------------------------
 
     def batches(self, term: int) -> list[tuple[bytes, list[bytes]]]:
-        """Turn what waits into batches for the leader of ``term``, each with the identities of its proposals."""
+        """Group the waiting proposals into batches for the leader of ``term``, each with its proposal ids."""
         waiting = self.waiting
         batches = []
         while waiting:
@@ -126,7 +125,7 @@ class PendingProposals:
                 proposal = waiting[0]
                 data = proposal[0]
                 if data is None:
-                    raise ValueError("a leader's own proposal is never sent to another")
+                    raise ValueError("a leader-only proposal must never be forwarded")
                 if datas and size + len(data) > limits.RAFT_MESSAGE_BYTES_MAX:
                     break
                 waiting.popleft()
@@ -141,23 +140,23 @@ class PendingProposals:
         return batches
 
     def wait_for(self, identities: list[bytes]) -> bool:
-        """Return whether somebody still waits for a proposal of a batch."""
+        """Return whether any proposal of a batch is still pending."""
         return any(identity in self._sent for identity in identities)
 
     def refused(self, identities: list[bytes]) -> None:
-        """Note that the leader did not take a batch: its proposals wait again, ahead of those that came later."""
+        """Requeue the proposals of a batch that the leader rejected, ahead of newer ones."""
         again = [found[1] for identity in identities if (found := self._sent.pop(identity, None)) is not None]
         self.waiting.extendleft(reversed(again))
 
     def fail_sent(self, identities: list[bytes], error: KvError) -> None:
-        """Answer a batch with an error."""
+        """Fail the proposals of a batch."""
         for identity in identities:
             found = self._sent.pop(identity, None)
             if found is not None and found[1][2] is not None:
                 found[1][2](error)
 
     def deposed(self, term: int) -> None:
-        """Note that this member stopped leading ``term``: another leader may overwrite its entries."""
+        """Record that this member lost the leadership of ``term``, so another leader may overwrite its entries."""
         for index, proposal in self.own.items():
             self._former[index, term] = term, proposal
         self.own.clear()
@@ -167,7 +166,7 @@ class PendingProposals:
     # -- applying -------------------------------------------------------------------------------------------------
 
     def find(self, entry: Entry) -> Proposal | None:
-        """Return the proposal of an entry that this leader did not append, if there is one; it waits no longer."""
+        """Remove and return the proposal for an entry that is not in ``own``, or return None."""
         former = self._former.pop((entry.index, entry.term), None)
         if former is not None:
             return former[1]
@@ -178,7 +177,7 @@ class PendingProposals:
         return None
 
     def passed(self, term: int) -> None:
-        """Note that an entry of ``term`` was applied: no proposal of an earlier term will be applied any more."""
+        """Record that an entry of ``term`` was applied, and retry the proposals of earlier terms, which are lost."""
         lost = [place for place, (proposed, _) in self._former.items() if proposed < term]
         self._propose_again([self._former.pop(place)[1] for place in lost])
         unseen = [identity for identity, (proposed, _) in self._sent.items() if proposed < term]
@@ -192,10 +191,10 @@ class PendingProposals:
             elif proposal[2] is not None:
                 proposal[2](errors.LeaderChangedError())
 
-    # -- endings --------------------------------------------------------------------------------------------------
+    # -- timeouts and shutdown ------------------------------------------------------------------------------------
 
     def expire(self, oldest: int) -> list[Proposal]:
-        """Return the proposals that came at tick ``oldest`` or before; nobody waits for them any more."""
+        """Remove and return the proposals that arrived at or before tick ``oldest``."""
         overdue = []
         for index, proposal in self.own.items():
             if proposal[3] > oldest:
@@ -211,7 +210,7 @@ class PendingProposals:
         return late
 
     def forget_former(self) -> list[Proposal]:
-        """Return the proposals that wait for the entry of another leader; nobody waits for them any more."""
+        """Remove and return the proposals that wait for another leader's entry."""
         ended = [proposal for places in (self._former, self._sent) for _, proposal in places.values()]
         self._former.clear()
         self._sent.clear()
@@ -219,22 +218,22 @@ class PendingProposals:
         return ended
 
     def clear(self) -> list[Proposal]:
-        """Return all proposals; nobody waits for them any more."""
+        """Remove and return all proposals."""
         ended = [*self.own.values(), *self.forget_former(), *self.waiting]
         self.own.clear()
         self.waiting.clear()
         return ended
 
-    # -- the side that leads --------------------------------------------------------------------------------------
+    # -- leading --------------------------------------------------------------------------------------------------
 
     def take(self, payload: bytes, term: int) -> list[bytes]:
-        """Take a batch of another member, as the leader of ``term``.
+        """Accept a follower's batch as the leader of ``term``.
 
         Returns:
-            The data of the entries to append; nothing if this batch was taken, or refused, before.
+            The data of the entries to append; empty if this batch was already accepted or rejected.
 
         Raises:
-            NotLeaderError: it was sent to the leader of another term.
+            NotLeaderError: the batch is addressed to the leader of another term.
         """
         addressed, datas = decode_batch(payload)
         if addressed != term:
@@ -252,7 +251,7 @@ def _pop_late(places: dict[Place, tuple[int, Proposal]], oldest: int) -> list[Pr
 
 
 class _Taken:
-    """Which batches of one member were taken, by their first sequence numbers: the newest, and a floor below them."""
+    """Deduplicates one follower's batches by first sequence number: a set of recent numbers above a floor."""
 
     __slots__ = ("_floor", "_order", "_seen")
 
@@ -262,7 +261,7 @@ class _Taken:
         self._floor = 0
 
     def add(self, sequence: int) -> bool:
-        """Note a batch; return False if it was taken before, or is so old that nobody knows."""
+        """Record a batch; return False if it is a duplicate, or too old to tell."""
         if sequence <= self._floor or sequence in self._seen:
             return False
         self._seen.add(sequence)
@@ -283,7 +282,7 @@ class _Batch(NamedTuple):
 
 
 class ProposalForwarding:
-    """Proposals between members: to the leader if another member leads, and into the log if this one does."""
+    """Forwards proposals to the leader, or appends them to the log if this member is the leader."""
 
     def __init__(self, raft: RawNode, proposals: PendingProposals) -> None:
         self._raft = raft
@@ -292,7 +291,7 @@ class ProposalForwarding:
         self._doubtful: list[_Batch] = []
         self._doubtful_until = 0
         self.failed = 0
-        """Proposals that the leader refused for good."""
+        """The number of proposals that the leader rejected permanently."""
 
     @property
     def is_due(self) -> bool:
@@ -300,7 +299,7 @@ class ProposalForwarding:
         return bool(self._proposals.waiting or self._doubtful)
 
     def send(self, transport: Transport, now: int) -> None:
-        """Hand the proposals that wait to the leader, which may be this member."""
+        """Send the waiting proposals to the leader, which may be this member."""
         if self._doubtful and now >= self._doubtful_until:
             self._send_again(transport, now)
         raft = self._raft
@@ -312,11 +311,10 @@ class ProposalForwarding:
                 transport.call(raft.leader_id, leader_calls.PROPOSE, payload, partial(self._answered, batch, now))
 
     def _send_again(self, transport: Transport, now: int) -> None:
-        """Send the batches again that may not have arrived.
+        """Resend the batches that may not have arrived; the term's leader deduplicates them.
 
-        The leader of the term takes each batch once.
-        An error now does not tell whether the leader took the batch the first time. So a batch is sent again until it
-        succeeds, the term ends, or nobody waits for its proposals any more.
+        An error on a retry does not reveal whether the first attempt was accepted. So a batch is resent until it
+        succeeds, the term ends, or none of its proposals is pending.
         """
         doubtful, self._doubtful = self._doubtful, []
         self._doubtful_until = now + 1
@@ -342,14 +340,14 @@ class ProposalForwarding:
             try:
                 index = self._raft.propose(data)
             except ProposalDroppedError:
-                return  # leadership is being handed over, or the log is full: a tick or the next leader helps
+                return  # leadership transfer or full log: retry on the next tick or with the next leader
             self._proposals.own[index] = waiting.popleft()
 
     def _answered(self, batch: _Batch, now: int, result: Result) -> None:
-        """Handle the leader's answer to a batch that was sent at tick ``now``."""
+        """Handle the leader's response to a batch sent at tick ``now``."""
         if isinstance(result, _NOT_TAKEN):
             self._proposals.refused(batch.identities)
-            self._pause_until = now + 1  # until then the leader would refuse it again
+            self._pause_until = now + 1  # an earlier retry would be rejected again
         elif isinstance(result, errors.TimeoutConnectionLostError):
             self._doubtful.append(batch)
         elif isinstance(result, KvError):
@@ -357,11 +355,11 @@ class ProposalForwarding:
             self._proposals.fail_sent(batch.identities, result)
 
     def leader_changed(self) -> None:
-        """Note that there is another leader to ask."""
+        """Reset the backoff after a leader change."""
         self._pause_until = 0
 
     def take(self, payload: bytes) -> Result:
-        """Append a batch that another member sent to the leader; return the answer for that member."""
+        """Append a batch forwarded by a follower, and return the response."""
         raft = self._raft
         if not raft.is_leader:
             return errors.NotLeaderError()

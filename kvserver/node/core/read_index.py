@@ -1,14 +1,13 @@
-"""Linearizable reads: when the state of this member may be looked at.
+"""Linearizable reads with Raft's ReadIndex protocol.
 
-The reads that wait share one request for a read index (``RawNode.read_index``). The leader answers it with its commit
-index, after it has made sure that it still led when the request came. Once that index is applied here, the local state
-is new enough for those reads. Reads that arrive while a request is under way wait for the next request: so one request
-serves any number of reads, and no read is confirmed by an answer that is older than the read.
+Waiting reads share one read index request (``RawNode.read_index``). The leader confirms that it was still the leader
+when the request arrived, and responds with its commit index. Once that index is applied here, the reads can use the
+local state. Reads that arrive while a request is in flight wait for the next one. So one request serves any number of
+reads, and no read is confirmed by a response older than itself.
 
-An answer may never come. So the read index is requested again, with another context, after a while and whenever the
-leader or the term has changed. A late answer still counts: otherwise a leader whose answers always take longer than
-that would never confirm a read. A context begins with the incarnation of this member, so that an answer to a request of
-its earlier life confirms nothing.
+A response can be lost, so the request is retried with a new context after a timeout, and whenever the leader or term
+changes. Late responses are still accepted, or a consistently slow leader would never confirm a read. Each context
+starts with this member's incarnation, so responses to requests from before a restart are ignored.
 """
 
 from __future__ import annotations
@@ -21,21 +20,21 @@ from kvserver.errors import KvError
 from kvserver.raft import RawNode, ReadState
 
 Reader = Callable[[KvError | None], None]
-"""Called when a read may look at the local state (None), or cannot be linearizable (the error)."""
+"""Called with None when a read may use the local state, or with an error if it cannot be linearized."""
 
 Group = list[tuple[Reader, int]]
-"""Reads, each with the tick it came at."""
+"""Reads with their arrival ticks."""
 
 
 class LinearizableReads:
-    """Reads that wait for their read index, or for the state to reach it."""
+    """Reads waiting for a read index, or for that index to be applied."""
 
     def __init__(self, raft: RawNode, incarnation: int) -> None:
         self._raft = raft
         self._incarnation = incarnation.to_bytes(8, "big")
         self._round = 0
         self._contexts: list[bytes] = []
-        """The contexts of all requests that were made for the reads in ``_asked``."""
+        """The contexts of all requests sent for the reads in ``_asked``."""
         self._asked: Group = []
         self._asked_at = 0
         self._confirmed: deque[tuple[int, Group]] = deque()
@@ -47,7 +46,7 @@ class LinearizableReads:
         return len(self.waiting) + len(self._asked) + sum(len(group) for _, group in self._confirmed)
 
     def ask(self, now: int) -> None:
-        """Request a read index for all reads that wait, unless a request is under way or nobody leads."""
+        """Request a read index for all waiting reads, unless a request is in flight or there is no leader."""
         if self._asked or not self.waiting or not self._raft.can_read_index():
             return
         self._contexts = []
@@ -55,7 +54,7 @@ class LinearizableReads:
             self._asked, self.waiting = self.waiting, []
 
     def _request(self, now: int) -> bool:
-        """Request a read index; return whether the request is under way."""
+        """Request a read index; return whether the request was accepted."""
         self._round += 1
         context = self._incarnation + self._round.to_bytes(8, "big")
         if not self._raft.read_index(context):
@@ -65,34 +64,34 @@ class LinearizableReads:
         return True
 
     def ask_again(self) -> None:
-        """Take the request under way for lost: its reads wait for the next one."""
+        """Treat the in-flight request as lost, and requeue its reads."""
         self.waiting = [*self._asked, *self.waiting]
         self._asked = []
 
     def confirm(self, states: list[ReadState]) -> None:
-        """Take the leader's answers."""
+        """Process the leader's responses."""
         for state in states:
             if self._asked and state.context in self._contexts:
                 self._confirmed.append((state.index, self._asked))
                 self._asked = []
 
     def is_due(self, applied: int) -> bool:
-        """Return whether reads can be done at this applied index."""
+        """Return whether any reads can be served at this applied index."""
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def take_due(self) -> Group:
-        """Return the next group that can be done."""
+        """Remove and return the next group of reads that can be served."""
         return self._confirmed.popleft()[1]
 
     def tick(self, now: int) -> None:
-        """Request the read index again when the answer is late."""
+        """Retry the read index request if the response is overdue."""
         if self._asked and now - self._asked_at >= limits.READ_RETRY_TICKS:
             self.slow += 1
             if not self._request(now):
                 self.ask_again()
 
     def expire(self, oldest: int, error: KvError) -> None:
-        """End the reads that came at tick ``oldest`` or before."""
+        """Fail the reads that arrived at or before tick ``oldest``."""
         for group in (self.waiting, self._asked, *(group for _, group in self._confirmed)):
             late = [ready for ready, since in group if since <= oldest]
             if late:
@@ -102,7 +101,7 @@ class LinearizableReads:
                     ready(error)
 
     def fail(self, error: KvError) -> None:
-        """End all reads."""
+        """Fail all reads."""
         groups = [self.waiting, self._asked, *(group for _, group in self._confirmed)]
         self.waiting, self._asked = [], []
         self._confirmed.clear()

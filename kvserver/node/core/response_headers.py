@@ -1,7 +1,7 @@
-"""Response headers as bytes.
+"""Fast serialization of response headers.
 
-Every answer starts with a ResponseHeader, and on the hot paths (put, range) the header is most of the answer, so it is
-composed by hand: constant bytes for who answers, a varint for the revision, constant bytes for the term.
+Every response starts with a ResponseHeader, which is most of the response on the hot paths (put, range). So it is
+encoded directly: constant bytes for the ids, a varint for the revision, and constant bytes for the term.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader
 
 @lru_cache(LEASE_RENEWALS_CACHED)
 def renewal_fields(lease_id: int, ttl: int) -> bytes:
-    """Return what follows the header in a LeaseKeepAliveResponse; a lease is renewed over and over."""
+    """Return the fields after the header of a LeaseKeepAliveResponse. Cached, because renewals repeat."""
     return LeaseKeepAliveResponse(ID=lease_id, TTL=ttl).SerializeToString()
 
 
 class HeaderEncoder:
-    """Encodes the header of an answer, framed as field 1 of any response message.
+    """Encodes a response header, framed as field 1 of any response message.
 
-    Hot: one call an answer (benchmarks ``put`` and ``range``).
+    Hot: called once per response (benchmarks ``put`` and ``range``).
     """
 
     __slots__ = ("_cache", "_cached_revision", "_identity", "_suffix", "cluster_id", "member_id", "term")
@@ -60,7 +60,7 @@ class HeaderEncoder:
         return framed
 
     def message(self, revision: int) -> ResponseHeader:
-        """Return the same header as a message, for answers that are composed as objects."""
+        """Return the header as a protobuf message, for responses that are built as objects."""
         return ResponseHeader(
             cluster_id=self.cluster_id, member_id=self.member_id, revision=revision, raft_term=self.term
         )

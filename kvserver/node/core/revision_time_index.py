@@ -1,7 +1,7 @@
-"""Which revision was the newest at which time. Pure; times arrive as arguments.
+"""An index between revisions and wall-clock times. Sans-I/O: times are passed in.
 
-Revisions never fall from one sighting to the next. Times do, where the clock was set back. Of a stretch without writes
-only the first sighting and the last are kept.
+Revisions never decrease from one sample to the next. Times do if the clock was set back. For a period without writes,
+only the first and last sample are kept.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ HOUR_MS = 3_600_000
 
 
 class Sightings:
-    """Revisions with the moments at which they were seen, oldest first.
+    """Samples of the current revision and the time at which it was observed, oldest first.
 
     Attributes:
-        unix_ms: the moment of each sighting.
-        revisions: its revision.
+        unix_ms: the time of each sample.
+        revisions: the revision of each sample.
     """
 
     def __init__(self) -> None:
         self.unix_ms = array("q")
         self.revisions = array("q")
         self._set_back: list[int] = []
-        """Places of the sightings whose time is before that of their predecessor."""
+        """The positions of the samples whose time is earlier than their predecessor's."""
 
     def __len__(self) -> int:
         return len(self.revisions)
 
     def add(self, unix_ms: int, revision: int) -> int:
-        """Note the newest revision; return the place of the sighting, before which nothing has changed."""
+        """Record the current revision, and return the sample's position. Samples before that position are unchanged."""
         times, revisions = self.unix_ms, self.revisions
-        if revisions and revision < revisions[-1]:  # the store lost writes, and gives their revisions to others
+        if revisions and revision < revisions[-1]:  # the store lost writes and reuses their revisions
             kept = bisect_right(revisions, revision)
             del times[kept:], revisions[kept:]
             self._set_back = [place for place in self._set_back if place < kept]
@@ -50,7 +50,7 @@ class Sightings:
         return len(times) - 1
 
     def thin(self, count: int, kept_max: int) -> None:
-        """Of the oldest ``count`` sightings keep one per hour, and at most ``kept_max``: long retentions need them."""
+        """Downsample the oldest ``count`` samples to one per hour and at most ``kept_max``, for long retentions."""
         times, revisions = self.unix_ms, self.revisions
         kept = [place for place in range(count) if not place or times[place] // HOUR_MS != times[place - 1] // HOUR_MS]
         del kept[: max(0, len(kept) - kept_max)]
@@ -61,8 +61,8 @@ class Sightings:
     def ages(self, unix_ms: int) -> Iterator[tuple[float, int]]:
         """Yield (age in seconds, revision), oldest first, for a member that starts at ``unix_ms``.
 
-        A wrong clock must not make a revision look old. So ages are counted up to the last sighting, not up to the
-        present, and sightings from the future or from a clock that was set back are skipped.
+        A wrong clock must not make a revision look old. So ages are relative to the last sample rather than the current
+        time, and samples from the future or from a clock that was set back are skipped.
         """
         last = max((time for time in self.unix_ms if time <= unix_ms), default=0)
         reached = 0
@@ -72,7 +72,7 @@ class Sightings:
                 yield (last - time) / 1000, revision
 
     def around_moment(self, unix_ms: int, present: Sighting) -> list[Bracket]:
-        """Return the sightings before and after a moment, once for each time that the clock has passed it."""
+        """Return the samples that bracket a time, once for each time that the clock passed it."""
         places = []
         for start, end in pairwise([0, *self._set_back, len(self)]):
             place = bisect_right(self.unix_ms, unix_ms, start, end)
@@ -83,7 +83,7 @@ class Sightings:
         return [self._before(place, present) for place in places]
 
     def around_revision(self, revision: int, present: Sighting) -> Bracket:
-        """Return the sightings between which a revision was written."""
+        """Return the samples between which a revision was written."""
         if revision > present.revision:
             return Bracket()
         return self._before(bisect_left(self.revisions, revision), present)

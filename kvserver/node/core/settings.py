@@ -1,4 +1,4 @@
-"""The engine's settings, as far as the operator chooses them."""
+"""The operator-configurable settings of the engine."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from kvserver import limits
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """Times in ticks (one tick is the heartbeat interval) unless their names say otherwise."""
+    """Engine settings. Durations are in ticks (heartbeat intervals) unless the name has another unit."""
 
     name: str
     cluster_version: str
-    """The newest that this member understands."""
+    """The newest cluster version that this member supports."""
     snapshot_count: int
     snapshot_catchup_entries: int
     request_timeout_ticks: int
@@ -23,7 +23,7 @@ class EngineSettings:
     space_policy: str = "etcd"
     """``auto`` or ``etcd``."""
     memory_bytes: int = 0
-    """What the whole process may use; 0 if that is unknown."""
+    """The memory budget of the whole process; 0 if unknown."""
     compacts_under_pressure: bool = False
     lease_checkpoints: bool = False
     auto_compaction_period_seconds: float = 0.0

@@ -1,9 +1,9 @@
-"""Snapshot transfer: the leader's state is sent to members that need entries which are dropped, and installed there.
+"""Snapshot transfer: sends the leader's state to members that need compacted entries, and installs it there.
 
-A received snapshot is on this member's disk before the Raft core hears of it. The core then wants a record in the log
-that says that the snapshot counts (the engine's next write). Once that record is durable, the snapshot is loaded, a
-slice a step, beside the present state, which serves until the last step. The core hands out no entries meanwhile. A
-crash at any point leaves either the old state and log, or the new state and the record.
+A received snapshot is made durable before the Raft core sees it. The engine's next write then commits it with a log
+record. Once that record is durable, the snapshot is loaded in slices while the old state keeps serving until the last
+step. The core returns no committed entries meanwhile. A crash at any point leaves either the old state and log, or the
+new state and the record.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from kvserver.raft import InvariantError, Message, RawNode
 log = logging.getLogger(__name__)
 
 Chunks = Callable[[], Iterator[bytes]]
-"""Opens a snapshot that is on the disk."""
+"""Opens a snapshot file and returns its chunks."""
 
 
 class SnapshotTransfer:
-    """Snapshots on their way to other members, and one that came from another member.
+    """Tracks outgoing snapshots and installs received ones.
 
     Args:
-        raft: says who needs a snapshot, and takes the received ones.
+        raft: decides who needs a snapshot, and accepts received ones.
         machine: holds the state.
-        wake: called when the core may have something new to say.
-        catchup_bytes: how much of the log may be kept for a member that is being sent a snapshot.
+        wake: called when the Raft core may have new output.
+        catchup_bytes: the maximum log size retained for a member that is receiving a snapshot.
     """
 
     def __init__(self, raft: RawNode, machine: StateMachine, wake: Callable[[], None], catchup_bytes: int) -> None:
@@ -40,14 +40,14 @@ class SnapshotTransfer:
         self._received: dict[int, Chunks] = {}
         self._installing = 0
         self._receivers: dict[int, int] = {}
-        """The index of the snapshot that a member was sent, until that member's log has caught up."""
+        """The index of the snapshot sent to each member, until that member has caught up."""
         self._failed: dict[int, int] = {}
-        """For a member that did not get its snapshot: in how many ticks the core learns that, and tries again."""
+        """For each failed transfer, the ticks until the failure is reported to the core, which then retries."""
 
     # -- sending --------------------------------------------------------------------------------------------------
 
     def send(self, message: Message, transport: Transport) -> None:
-        """Stream the present state, pinned by this call, to the receiver of a snapshot message."""
+        """Pin the current state and stream it to the receiver of a snapshot message."""
         receiver = message.to_id
         self._failed.pop(receiver, None)
         self._receivers[receiver] = self._machine.applied_index
@@ -57,14 +57,14 @@ class SnapshotTransfer:
                 self._raft.report_snapshot(receiver, ok=True)
                 self._wake()
             else:
-                # The receiver may have no room, or another snapshot on its way: no use to try at every heartbeat.
+                # Back off: the receiver may be out of space, or busy with another snapshot.
                 self._receivers.pop(receiver, None)
                 self._failed[receiver] = limits.STATE_RETRY_TICKS
 
         transport.send_snapshot(message, self._machine.snapshot(), done)
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance by one tick."""
         for receiver, ticks in list(self._failed.items()):
             if ticks > 1:
                 self._failed[receiver] = ticks - 1
@@ -73,11 +73,11 @@ class SnapshotTransfer:
                 self._raft.report_snapshot(receiver, ok=False)
 
     def needless(self, index: int) -> int:
-        """Return up to which index the log can be dropped, at most ``index``.
+        """Return the highest index, at most ``index``, up to which the log can be compacted.
 
-        A member that was sent a snapshot needs the entries after it, also those written while the snapshot was on its
-        way. Without them it would need another snapshot at once, and so on as long as there are enough writes. The
-        entries are kept for that member unless they take too much memory.
+        A member that was sent a snapshot needs the entries after it, including those written during the transfer.
+        Otherwise it would need one snapshot after another under sustained writes. These entries are retained unless
+        they use too much memory.
         """
         needless = index
         if self._receivers:
@@ -93,29 +93,31 @@ class SnapshotTransfer:
     # -- receiving ------------------------------------------------------------------------------------------------
 
     def wants(self, message: Message) -> bool:
-        """Return whether the snapshot that a message announces is of use here, before it is streamed."""
+        """Return whether this member needs the snapshot that a message announces, before it is streamed."""
         snapshot = message.snapshot
         return snapshot is not None and message.term >= self._raft.term and snapshot.index > self._raft.commit_index
 
     def received(self, index: int, chunks: Chunks) -> None:
-        """Note that a snapshot is durable here; it does not count yet."""
+        """Record that a received snapshot is durable. It is not committed yet."""
         self._received[index] = chunks
 
     def install(self, index: int) -> Generator[None, None, bool]:
-        """Load the snapshot of ``index``, whose record in the log is durable, a slice a step.
+        """Load the snapshot at ``index``, one slice per step. Its log record must be durable.
 
         Returns:
-            Whether it is the member's state now; False if a newer snapshot came meanwhile.
+            Whether it was installed; False if a newer snapshot superseded it.
         """
         self._installing = index
         machine = self._machine
         chunks = self._received[index]
         self._received = {other: chunks for other, chunks in self._received.items() if other > index}
-        for _ in machine.restore_slices(chunks(), f"the snapshot of index {index} that another member sent"):
+        for _ in machine.restore_slices(chunks(), f"the received snapshot at index {index}"):
             yield
             if self._installing != index:
                 return False
         if machine.applied_index != index:
-            raise InvariantError(f"the snapshot is of index {machine.applied_index}, it was announced as of {index}")
-        log.info("installed the snapshot of index %d that another member sent", index)
+            raise InvariantError(
+                f"the snapshot is at index {machine.applied_index}, but was announced at index {index}"
+            )
+        log.info("installed the received snapshot at index %d", index)
         return True

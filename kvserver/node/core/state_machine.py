@@ -1,11 +1,10 @@
-"""The replicated state machine: what committed entries are applied to.
+"""The replicated state machine, to which committed entries are applied.
 
-It holds the store, the leases, the membership, the alarms and the users. Applying is a function of the state and the
-entry alone: no clock, no randomness, no order of sets or hashes, so all members that applied the same entries hold the
-same bytes. (Only the leader's expiry of leases and the idle time of tokens look at a clock, which ``now`` feeds, and
-neither is a part of the replicated state.)
+It holds the store, leases, membership, alarms and users. Applying is deterministic: it depends only on the state and
+the entry, never on a clock, randomness, or set or hash order, so members that applied the same entries hold the same
+bytes. Only lease expiry on the leader and token idle times use the clock (``now``), and neither is replicated state.
 
-A snapshot of the state is a header chunk (:class:`StateHeader` as JSON) and then the store's chunks.
+A snapshot is a header chunk (:class:`StateHeader` as JSON) followed by the store's chunks.
 """
 
 from __future__ import annotations
@@ -72,11 +71,11 @@ log = logging.getLogger(__name__)
 
 SNAPSHOT_FORMAT = 1
 SNAPSHOT_FORMAT_WITH_USERS = 2
-"""Members of a release without users refuse it, rather than serve everything to everybody."""
+"""Releases without authentication reject this format, instead of serving the data unprotected."""
 SNAPSHOT_FORMAT_WITH_SETTINGS = 3
-"""Members of a release without join tokens refuse it, rather than forget them. It may have users too."""
+"""Releases without join tokens reject this format, instead of dropping the tokens. It may also contain users."""
 SNAPSHOT_FORMAT_4 = 4
-"""Written once the cluster version allows it: it may have space budgets and lease checkpoints, and all of the above."""
+"""Written once the cluster version allows it. Adds space budgets and lease checkpoints to the formats above."""
 
 _REFUSED_WHEN_CORRUPT = (
     log_records.PUT,
@@ -90,7 +89,7 @@ _REFUSED_WHEN_CORRUPT = (
 )
 
 _REFUSED_WITHOUT_NAME = tuple(kind[0] for kind in (*_REFUSED_WHEN_CORRUPT, log_records.ALARM, log_records.AUTH_CHANGE))
-"""What clients can ask for; the rest only members propose, but for a login, which is how a user gets a name."""
+"""The kinds that clients can request. The others are internal, except for a login, which precedes authentication."""
 
 _PARSERS: dict[int, Callable[[bytes], object]] = {
     log_records.PUT[0]: PutRequest.FromString,
@@ -98,14 +97,14 @@ _PARSERS: dict[int, Callable[[bytes], object]] = {
     log_records.DELETE_RANGE[0]: DeleteRangeRequest.FromString,
     log_records.LEASE_REVOKE[0]: LeaseRevokeRequest.FromString,
 }
-"""What has to be looked into before it is known whether a user may do it."""
+"""The kinds whose request must be parsed for the permission check."""
 
 
 _TXNS = (log_records.TXN[0], log_records.RESERVE_TXN[0])
 
 
 class Job:
-    """Long work under way: a generator that does one bounded slice a step, and who waits for what it returns."""
+    """A long-running job: a generator that does one bounded slice per step, and the completion for its result."""
 
     __slots__ = ("done", "steps")
 
@@ -115,9 +114,9 @@ class Job:
 
 
 class LongEntry(Job):
-    """An entry that takes many steps to apply; until the last one nothing of it can be seen.
+    """An entry that takes multiple steps to apply. Its effects are invisible until the last step.
 
-    Nothing else may be applied and no compaction go on between the steps.
+    No other entry may be applied, and no compaction may run, between its steps.
     """
 
     __slots__ = ()
@@ -125,7 +124,7 @@ class LongEntry(Job):
 
 @dataclass(frozen=True, slots=True)
 class StateHeader:
-    """The first chunk of a snapshot: all of the replicated state but the key-values."""
+    """The first chunk of a snapshot: all replicated state except the key-values."""
 
     index: int
     term: int
@@ -133,25 +132,25 @@ class StateHeader:
     membership: Membership
     conf_state: ConfState
     leases: list[LeaseRow]
-    """Their keys are found again in the store."""
+    """The leases without their keys, which are recovered from the store."""
     alarms: list[tuple[int, AlarmType.ValueType]]
     auth: Mapping[str, object] | None = None
-    """What :meth:`AuthStore.snapshot` returned; None if there never was a user or a role."""
+    """The result of :meth:`AuthStore.snapshot`; None if no user or role was ever created."""
     space: SpaceState = field(default_factory=SpaceState)
     is_bump_pending: bool = False
 
     def encode(self) -> bytes:
-        """Return the chunk."""
+        """Serialize the header."""
         return orjson.dumps(self._fields())
 
     def encode_slices(self, leases: Iterator[list[LeaseRow]]) -> Iterator[bytes]:
-        """Return the chunk of this moment with other leases, of which there may be very many.
+        """Capture the header now and serialize it in steps, with a possibly very large set of leases.
 
         Args:
-            leases: some at a time.
+            leases: batches of leases, used instead of ``self.leases``.
 
         Returns:
-            Nothing (``b""``) after each step but the last, then the chunk.
+            An iterator that yields ``b""`` after each step but the last, and then the chunk.
         """
         return _with_leases(self._fields(), leases)
 
@@ -181,14 +180,14 @@ class StateHeader:
 
     @classmethod
     def decode(cls, chunk: bytes, name: str) -> StateHeader:
-        """Read the chunk.
+        """Parse a header chunk.
 
         Args:
-            chunk: what :meth:`encode` returned.
-            name: where it comes from, for the error.
+            chunk: the output of :meth:`encode`.
+            name: the chunk's source, for error messages.
 
         Raises:
-            DataDirError: it is of another format.
+            DataDirError: the format is invalid or unsupported.
         """
         try:
             fields = orjson.loads(chunk)
@@ -227,7 +226,7 @@ class StateHeader:
                 is_bump_pending=fields.get("bump_pending", False),
             )
         except (ValueError, KeyError, TypeError) as error:
-            raise DataDirError(f"{name}: the snapshot's header is not of this format: {error!r}") from error
+            raise DataDirError(f"{name}: invalid snapshot header: {error!r}") from error
 
 
 def _with_leases(fields: dict[str, object], leases: Iterator[list[LeaseRow]]) -> Iterator[bytes]:
@@ -240,11 +239,11 @@ def _with_leases(fields: dict[str, object], leases: Iterator[list[LeaseRow]]) ->
 
 
 Applier = Callable[[bytes, object], Result | Job]
-"""Applies one kind of entry: gets the entry's data, and its parsed request if there is one."""
+"""Applies one kind of entry, given its data and its parsed request if available."""
 
 
 class StateMachine:
-    """The state of one member; changed by :meth:`apply` only."""
+    """The replicated state of one member. Only :meth:`apply` changes it."""
 
     def __init__(
         self,
@@ -262,47 +261,48 @@ class StateMachine:
         self.auth = AuthStore(token_ttl_seconds)
         self.checks = RequestChecks(self.auth, self.lessor)
         self.before_telling: Callable[[], None] = lambda: None
-        """Called before an entry is applied that clients notice at once, ahead of ``Engine.tell``.
+        """Called before applying an entry that clients can observe before ``Engine.tell``.
 
-        A compaction sends watchers what they still lack, and a change of rights ends streams and reads."""
+        A compaction flushes pending events to watchers, and a permission change ends streams and reads.
+        """
         self.on_auth_changed: Callable[[], None] = lambda: None
-        """Called when users, roles or whether they count have changed, before anything more is applied."""
+        """Called when users, roles or the auth status have changed, before the next entry is applied."""
         self.settings_listeners: list[Callable[[], None]] = []
         """Called when the settings of the cluster may have changed."""
         self.conf_state = ConfState()
         self.applied_index = 0
         self.applied_term = 0
         self.restored_index = 0
-        """Index of the last snapshot that the state was read from."""
+        """The index of the last snapshot that was restored."""
         self.replayed_bytes = 0
-        """Bytes of the entries that were replayed at the start."""
+        """The total size of the entries replayed at startup."""
         self.now = 0.0
         self.puts = 0
         self.deletes = 0
         self.txns = 0
         self.operations = 0
-        """Operations of the longer txns, and keys of the deletes, that were applied in one step each: their cost."""
+        """The cost of single-step applies: the operations of longer txns plus the keys of deletes."""
         self.leases_granted = 0
         self.leases_revoked = 0
         self.jobs: list[Job] = []
-        """Long work that applying began; the engine takes it over."""
+        """Jobs started by applied entries, for the engine to run."""
         self.conf_changes: list[ConfChange] = []
-        """Membership changes that were applied; the engine brings them to the Raft core."""
+        """Applied membership changes, for the engine to pass to the Raft core."""
         self.no_space = False
-        """Whether etcd's NOSPACE is raised, by any member or client: it stops all growth until it is disarmed."""
+        """Whether etcd's NOSPACE alarm is raised, by any member or client. It blocks all growth until disarmed."""
         self.space = SpaceState()
         self.is_bump_pending = False
-        """Whether the store was restored from a backup and still waits for its ``REVISION_BUMP``."""
+        """Whether the store was restored from a backup and is still waiting for its ``REVISION_BUMP``."""
         self.reserve_rejections = 0
         self.corrupt = False
         """Whether CORRUPT is raised, by any member."""
         self._alarms: dict[tuple[int, AlarmType.ValueType], None] = {}
         self._latest_name = log_records.CLUSTER, Identity("", 0)
-        """Who proposed the latest entry that says so: as it stands there, and decoded."""
+        """The identity prefix of the latest named entry, both encoded and decoded."""
         self._appliers = self._trusted_appliers = self._normal_appliers()
-        """The second one is for proposals whose right was checked."""
+        """The trusted appliers are for proposals that have passed the permission check."""
         self.takes_puts = True
-        """Whether every put is carried out: no alarm is raised, and nobody has to say who asks."""
+        """Whether puts are applied unconditionally: no alarm is raised and authentication is disabled."""
 
     def _normal_appliers(self) -> dict[int, Applier]:
         return {
@@ -335,17 +335,17 @@ class StateMachine:
     def apply(self, entry: Entry, request: object) -> Result | Job:
         """Apply one committed entry.
 
-        Hot: one call a client write (benchmark ``put``).
+        Hot: called once per client write (benchmark ``put``).
 
         Args:
             entry: the entry.
-            request: its parsed request if this member proposed it, else None.
+            request: the parsed request if this member proposed it, otherwise None.
 
         Returns:
-            The answer to whoever proposed it, or the job that will have it; an error leaves the state as it was.
+            The response, or a job that will produce it. An error result leaves the state unchanged.
 
         Raises:
-            DataDirError: the entry is of a kind that this version does not know.
+            DataDirError: this version does not support the entry's kind.
         """
         if entry.type:
             return self._apply_conf_change(entry)
@@ -362,9 +362,9 @@ class StateMachine:
             return error.as_result()
 
     def apply_unasked(self, entry: Entry) -> Result | Job:
-        """Apply one committed entry that nobody here waits for; what :meth:`apply` says holds, but for the answer.
+        """Like :meth:`apply`, for an entry with no local waiter. The response may be skipped.
 
-        Hot: one call a client write on every follower (benchmark ``put``, three members), without composing an answer.
+        Hot: called once per client write on every follower (benchmark ``put``, three members).
         """
         data = entry.data
         if data[:1] == log_records.PUT and not entry.type and self.takes_puts:
@@ -376,7 +376,7 @@ class StateMachine:
         return self.apply(entry, None)
 
     def _apply_forwarded(self, data: bytes, request: object) -> Result | Job:
-        """Apply an entry that a follower proposed; the identity in front of it matters to that follower only."""
+        """Apply a forwarded entry, skipping the proposal id, which only the proposer uses."""
         inner = data[log_records.FORWARDED_BYTES :]
         applier = self._appliers.get(inner[0])
         if applier is None:
@@ -384,9 +384,9 @@ class StateMachine:
         return applier(inner, request)
 
     def _apply_named(self, data: bytes, request: object) -> Result | Job:
-        """Apply what a user, or the cluster itself, proposed: with authentication enabled only if the user may."""
+        """Apply an entry from a user or the cluster itself, checking permissions if authentication is enabled."""
         name, who = self._latest_name
-        if data.startswith(name) and len(data) > len(name):  # a name tells its own length
+        if data.startswith(name) and len(data) > len(name):  # safe: the prefix encodes its own length
             inner = data[len(name) :]
         else:
             user, revision, inner = log_records.decode_name(data)
@@ -410,7 +410,7 @@ class StateMachine:
         return applier(inner, request)
 
     def _check(self, who: Identity, kind: int, request: object) -> None:
-        """Check that a user may write this; what is not named here is for root."""
+        """Check that a user may make this write. Requests not listed here require the root role."""
         checks = self.checks
         if isinstance(request, PutRequest):
             checks.put(who, request)
@@ -422,13 +422,13 @@ class StateMachine:
             self.auth.check_root(who)
 
     def _apply_txn_of(self, who: Identity | None, data: bytes, request: object, applier: Applier) -> Result | Job:
-        """Apply a txn that has to be taken apart or judged first; if there is very much in it, in steps.
+        """Parse and authorize a txn as needed, then apply it. A very large txn is processed in steps.
 
         Args:
-            who: the user who has to be allowed to; None if that is no question.
-            data: the entry's.
-            request: the txn if this member proposed it.
-            applier: applies it then.
+            who: the user to authorize, or None to skip the check.
+            data: the entry data.
+            request: the parsed txn if this member proposed it.
+            applier: applies the parsed txn.
         """
         if not isinstance(request, Txn):
             message = TxnRequest.FromString(data[1:])
@@ -455,16 +455,16 @@ class StateMachine:
         return result
 
     def as_cluster(self, kind: bytes) -> bytes:
-        """Return the kind for what the cluster proposes by itself: it says so, as soon as all members understand that.
+        """Return ``kind`` with the prefix for internal proposals, if the cluster version supports it.
 
-        Authentication may be enabled before the entry is applied, so this does not depend on it.
+        The prefix is added even with authentication disabled, because it may be enabled before the entry is applied.
         """
         return log_records.CLUSTER + kind if knows_users(self.membership.cluster_version) else kind
 
     def _apply_auth_change(self, data: bytes, request: object) -> Result:
         change = BY_NUMBER.get(data[1])
         if change is None:
-            raise DataDirError(f"change {data[1]} of users is not known to this version: a newer one wrote it")
+            raise DataDirError(f"unknown auth change {data[1]}: it was written by a newer version")
         self.before_telling()
         change.make(self.auth, change.request.FromString(data[2:]))
         self._choose_appliers()
@@ -478,7 +478,7 @@ class StateMachine:
         if not auth.enabled:
             raise errors.AuthNotEnabledError
         if revision != auth.revision:
-            raise errors.AuthOldRevisionError  # the password may be another one by now
+            raise errors.AuthOldRevisionError  # the password may have changed
         auth.tokens.add(digest, name, self.now)
         return self.headers.framed(self.store.revision)
 
@@ -606,7 +606,7 @@ class StateMachine:
         return self._revoked()
 
     def _revoke_slices(self, lease_id: int) -> Generator[None, None, bytes]:
-        """Delete the keys first: a snapshot of the state between two steps has to have the lease."""
+        """Delete the keys before the lease, so that a snapshot taken between steps still contains the lease."""
         keys = yield from sorted_slices(self.lessor.keys(lease_id), self.store.SLICE_KEYS)
         yield from self.store.txn_slices(self.store.delete_slices(keys))
         self.lessor.revoke(lease_id)
@@ -649,7 +649,7 @@ class StateMachine:
     def _apply_cluster_version(self, data: bytes, request: object) -> Result:
         version = data[1:].decode()
         if is_too_old(version, self.membership.cluster_version):
-            return b""  # a leader of the release before proposes its own: what was agreed on stays
+            return b""  # a leader on the previous release proposes its own version; never downgrade
         self.membership.cluster_version = version
         log.info("enabled capabilities for version %s", self.membership.cluster_version)
         return b""
@@ -658,7 +658,7 @@ class StateMachine:
         changes, expected = log_records.decode_settings(data)
         settings = self.membership.settings
         if any(settings.get(name) != value for name, value in expected.items()):
-            raise KvError("kvserver: the cluster's settings were changed meanwhile; try again", errors.Code.ABORTED)
+            raise KvError("kvserver: the cluster's settings were changed concurrently; try again", errors.Code.ABORTED)
         for name, value in changes.items():
             if value is None:
                 settings.pop(name, None)
@@ -669,7 +669,7 @@ class StateMachine:
         return b""
 
     def _apply_conf_change(self, entry: Entry) -> Result:
-        """Change the membership; Raft's configuration follows, unless the change turns out to be impossible by now."""
+        """Apply a membership change and queue it for the Raft core. A change that has become invalid is a no-op."""
         change = ConfChange.decode(entry.data)
         if change.changes:
             try:
@@ -688,42 +688,42 @@ class StateMachine:
     # -- reading --------------------------------------------------------------------------------------------------
 
     def range(self, request: RangeRequest) -> Answer:
-        """Return a range of few keys at once.
+        """Read a small range in one step.
 
         Raises:
-            CompactedError, FutureRevisionError: the revision is out of what the store keeps.
-            CorruptError: that alarm is raised.
+            CompactedError, FutureRevisionError: the revision is outside the store's history.
+            CorruptError: the CORRUPT alarm is raised.
         """
         if self.corrupt:
             raise errors.CorruptError
         return apply_range(self.store, request, self.headers.framed)
 
     def range_slices(self, request: RangeRequest) -> Generator[None, None, Answer]:
-        """Return a large range in slices; raises as :meth:`range` does."""
+        """Read a large range in slices. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
         return apply_range_slices(self.store, request, self.headers.framed)
 
     def range_cursor(self, request: RangeRequest, chunk_bytes: int) -> RangeCursor:
-        """Begin to read a range in chunks; raises as :meth:`range` does."""
+        """Return a cursor that reads a range in chunks. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
         return RangeCursor(self.store, request, self.headers.framed, chunk_bytes)
 
     def read_txn(self, txn: Txn) -> Answer:
-        """Run a txn that writes nothing and reads few keys at once; raises as :meth:`range` does."""
+        """Run a small read-only txn in one step. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
         return execute(self.store, txn, self.headers.framed)
 
     def read_txn_slices(self, txn: Txn) -> Generator[None, None, Answer]:
-        """Run a txn that writes nothing and reads many keys in slices; raises as :meth:`range` does, at once."""
+        """Run a large read-only txn in slices. Raises the same errors as :meth:`range`, before the first step."""
         if self.corrupt:
             raise errors.CorruptError
         return execute_slices(self.store, txn, self.headers.framed)
 
     def alarms(self, *, lasting_only: bool = False) -> list[AlarmMember]:
-        """List the active alarms; with ``lasting_only`` not the one that clears by itself."""
+        """List the active alarms. ``lasting_only`` excludes the self-clearing alarm."""
         alarms = self._alarms if lasting_only else self._all_alarms()
         return [AlarmMember(memberID=member_id, alarm=kind) for member_id, kind in sorted(alarms)]
 
@@ -738,9 +738,9 @@ class StateMachine:
         self._choose_appliers()
 
     def _choose_appliers(self) -> None:
-        """Choose how entries are applied.
+        """Select the appliers for the current alarms and auth status.
 
-        NOSPACE refuses what makes the store grow, CORRUPT all but alarms, authentication what does not say who asks.
+        NOSPACE rejects growth, CORRUPT rejects key and lease writes, and authentication rejects anonymous writes.
         """
         self._appliers = self._trusted_appliers = self._normal_appliers()
         if self.no_space:
@@ -776,9 +776,9 @@ class StateMachine:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[bytes]:
-        """Pin the state as it is now, and return its chunks, to be consumed while the state goes on changing.
+        """Pin the current state and return its chunks, which can be consumed while the state keeps changing.
 
-        An empty one is none: it ends a step that would take too long otherwise.
+        Empty chunks carry no data: they only break up steps that would otherwise take too long.
         """
         header = StateHeader(
             self.applied_index,
@@ -795,34 +795,34 @@ class StateMachine:
         return chain(header.encode_slices(self.lessor.snapshot_slices()), self.store.snapshot())
 
     def restore(self, chunks: Iterator[bytes], name: str) -> None:
-        """Replace the state by a snapshot's at once; see :meth:`restore_slices`."""
+        """Replace the state with a snapshot in one step; see :meth:`restore_slices`."""
         run(self.restore_slices(chunks, name, sys.maxsize))
 
     def restore_slices(
         self, chunks: Iterator[bytes], name: str, slice_keys: int = Store.SLICE_KEYS
     ) -> Generator[None, None, None]:
-        """Replace the state by a snapshot's: built beside the present one, a slice a step, exchanged by the last step.
+        """Replace the state with a snapshot. The new state is built in slices and swapped in by the last step.
 
-        Until then the present state can be read. No entry may be applied meanwhile.
+        The old state stays readable until then. No entry may be applied meanwhile.
 
         Args:
-            chunks: as :meth:`snapshot` made them.
-            name: where they come from, for the error.
-            slice_keys: how many keys a step may sort.
+            chunks: the output of :meth:`snapshot`.
+            name: the snapshot's source, for error messages.
+            slice_keys: the maximum number of keys sorted per step.
 
         Raises:
-            DataDirError: they are of another format or another cluster; the state stays as it was.
+            DataDirError: the snapshot is invalid or belongs to another cluster; the state is unchanged.
         """
         header = StateHeader.decode(next(filter(None, chunks), b""), name)
         if header.cluster_id != self.headers.cluster_id:
             raise DataDirError(
-                f"{name}: the snapshot is of cluster {header.cluster_id:x}, the log of cluster "
-                f"{self.headers.cluster_id:x}: the directory was put together from two members"
+                f"{name}: the snapshot belongs to cluster {header.cluster_id:x}, but the log to cluster "
+                f"{self.headers.cluster_id:x}: the directory mixes the files of two members"
             )
         try:
             store = yield from Store.restore_slices(chunks, self.lessor, slice_keys)
         except SnapshotFormatError as error:
-            raise DataDirError(f"{name}: the snapshot's state is not of this format: {error}") from error
+            raise DataDirError(f"{name}: invalid key-value data in the snapshot: {error}") from error
         lessor = Lessor(self.lessor.minimum_ttl)
         yield from lessor.restore_slices(header.leases)
         for attachments in store.leased_slices() if header.leases else ():
@@ -832,7 +832,7 @@ class StateMachine:
         try:
             self.auth.restore(header.auth, self.now)
         except (DecodeError, KeyError, TypeError, ValueError) as error:
-            raise DataDirError(f"{name}: the snapshot's users are not of this format: {error!r}") from error
+            raise DataDirError(f"{name}: invalid auth data in the snapshot: {error!r}") from error
         self.membership = header.membership
         self.conf_state = header.conf_state
         self.applied_index = self.restored_index = header.index
@@ -853,7 +853,7 @@ class StateMachine:
 
 
 def _void(change: ConfChange) -> ConfChange:
-    """Return a change of as many members that changes none: nobody has the id 0."""
+    """Return a no-op change of the same length, using the id 0, which no member has."""
     return replace(change, changes=tuple(single._replace(node_id=0) for single in change.changes))
 
 
@@ -863,4 +863,6 @@ def _described(change: ConfChange) -> str:
 
 def _unknown_kind(kind: int, index: int | None = None) -> DataDirError:
     what = "a forwarded entry" if index is None else f"entry {index}"
-    return DataDirError(f"{what} is of kind {kind}, which this version does not know: a newer one wrote it")
+    return DataDirError(
+        f"{what} is of kind {kind}, which this version does not support: it was written by a newer version"
+    )

@@ -1,7 +1,7 @@
-"""The seam between a member and the others: what the node wants of the network, and what the network brings.
+"""The interfaces between a member and the peer network.
 
-``kvserver.peer`` implements :class:`Transport` over TCP, the simulation over a virtual network. Both sides of the seam
-live on the loop thread and return at once; completions may come before the call returns.
+``kvserver.peer`` implements :class:`Transport` over TCP, and the simulation over a virtual network. Calls in both
+directions run on the loop thread and do not block. A completion callback may run before the call returns.
 """
 
 from __future__ import annotations
@@ -14,140 +14,140 @@ from kvserver.raft import Acknowledged, Message
 
 
 class NotAskedError(KvError):
-    """A call did not leave this member, since there is no connection to the other one. It can be made again."""
+    """A call was not sent because the peer is not connected. It is safe to retry."""
 
     code = Code.UNAVAILABLE
     message = "kvserver: no connection to the other member"
 
 
 Result = bytes | list[bytes] | KvError
-"""What a request comes to: a serialized response, in parts if it is large, or why there is none."""
+"""The result of a request: a serialized response (in parts if it is large) or an error."""
 
 Done = Callable[[Result], None]
-"""The completion of a request, whether a client or another member made it: called once, with the result."""
+"""The completion callback of a client or peer request. It is called once, with the result."""
 
 Propose = Callable[[bytes, bytes, object, Done | None], None]
-"""Kind, serialized request, request, completion."""
+"""Proposes an entry, given its kind, serialized request, parsed request and completion callback."""
 
 
 def whole(response: bytes | list[bytes]) -> bytes:
-    """Return a serialized response in one piece."""
+    """Return a serialized response as a single buffer."""
     return b"".join(response) if isinstance(response, list) else response
 
 
 class Transport(Protocol):
-    """Carries a member's messages, snapshots and calls to the others."""
+    """Carries a member's Raft messages, snapshots and calls to its peers."""
 
     def set_peers(self, peers: Mapping[int, tuple[str, ...]]) -> None:
-        """Say who the others are, by member id, with their peer URLs; replaces what was said before."""
+        """Replace the set of peers, given as peer URLs by member id."""
         ...
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send Raft messages, in order to each receiver. What cannot be sent is dropped: Raft repeats itself."""
+        """Send Raft messages, in order per receiver. Undeliverable messages are dropped, because Raft retransmits."""
         ...
 
     def send_soon(self, messages: Sequence[Message]) -> None:
-        """Send appends without entries, a little later.
+        """Send empty appends after a short delay.
 
-        Such appends only tell how far the log is committed, and nobody waits for that. Until one is on its way, another
-        append to the same member makes it needless.
+        They only carry the commit index, and no client is waiting for them. Another append to the same peer during the
+        delay supersedes them.
         """
         ...
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
-        """Stream a state beside the messages, so that it never delays them.
+        """Stream a snapshot separately from the messages, so that it never delays them.
 
         Args:
-            message: the Raft message that names the snapshot; the receiver steps it once the state is durable there.
-            chunks: the state, produced as it is taken.
-            done: told once whether the receiver has it.
+            message: the Raft message that describes the snapshot; the receiver steps it once the snapshot is durable.
+            chunks: the state, serialized lazily.
+            done: called once with whether the transfer succeeded.
         """
         ...
 
     def call(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Make a call that is not Raft's to another member; it is made at most once, never repeated.
+        """Send a non-Raft call to a peer, at most once.
 
         Args:
-            member_id: whom to call.
-            kind: the kind of call; see ``leader_calls``.
-            payload: its argument.
-            done: gets, once, the answer; or the error that the other member answered, of the same class; or
-                :class:`NotAskedError`; or ``TimeoutConnectionLostError`` if nobody knows whether the call arrived.
+            member_id: the peer to call.
+            kind: the call kind; see ``leader_calls``.
+            payload: the request payload.
+            done: called once with the response, the peer's error (with its class preserved), :class:`NotAskedError`, or
+                ``TimeoutConnectionLostError`` if it is unknown whether the call arrived.
         """
         ...
 
 
 class Alone:
-    """The transport of a member without others."""
+    """The no-op transport of a member without peers."""
 
     def set_peers(self, peers: Mapping[int, tuple[str, ...]]) -> None:
         """Do nothing."""
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Drop what has no receiver."""
+        """Drop the messages."""
 
     send_soon = send
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
-        """Say that it did not arrive."""
+        """Report that the transfer failed."""
         done(False)
 
     def call(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Say that there is nobody to ask."""
+        """Fail the call as not sent."""
         done(NotAskedError())
 
 
 class SnapshotReceiver(Protocol):
-    """Takes one state that another member streams."""
+    """Receives one snapshot streamed by a peer."""
 
     def write(self, chunk: bytes) -> None:
-        """Take the next chunk; blocks on the disk, so it is called off the loop thread."""
+        """Write the next chunk. Blocks on the disk, so it is called off the loop thread."""
         ...
 
     def commit(self) -> None:
-        """Make what was written durable; blocks too. The snapshot is installed afterwards."""
+        """Make the snapshot durable before it is installed. Also blocks."""
         ...
 
     def abort(self) -> None:
-        """Forget what was written: the stream broke."""
+        """Discard the partial snapshot after the stream has failed."""
         ...
 
 
 class Receiver(Protocol):
-    """What the network calls on the member."""
+    """The member's callbacks for the network."""
 
     def step(self, messages: Sequence[Message]) -> None:
-        """Take Raft messages of another member."""
+        """Process Raft messages from a peer."""
         ...
 
     def receive_snapshot(self, message: Message) -> SnapshotReceiver | None:
-        """Begin to take a state; None if it is not wanted now."""
+        """Start receiving a snapshot; return None to reject it."""
         ...
 
     def install_snapshot(self, message: Message) -> None:
-        """Install the state that ``commit`` made durable."""
+        """Install the snapshot that ``commit`` made durable."""
         ...
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Answer a call of another member."""
+        """Handle a call from a peer."""
         ...
 
     def acknowledged_by(self, member_id: int) -> Acknowledged:
-        """Return what another member is known to have made durable; sent to it when a connection opens."""
+        """Return the state that a peer has acknowledged as durable. It is sent to that peer in the handshake."""
         ...
 
     def check_acknowledged(self, member_id: int, known: Acknowledged) -> None:
-        """Take what another member knows of this one, before any message of its connection."""
+        """Check the state that a peer has seen this member acknowledge, before any message on its connection."""
         ...
 
     def fence(self, reason: str) -> None:
-        """End permanently: another process runs under this member's id."""
+        """Stop permanently, because another process is running with this member's id."""
         ...
 
     def gone(self, member_id: int) -> None:
-        """Note that a member's process has ended: its machine answers, and says that nobody listens there."""
+        """Report that a peer's process has exited: its host refuses connections."""
         ...
 
     def unreachable(self, member_id: int) -> None:
-        """Note that messages to a member were lost."""
+        """Report that messages to a peer were dropped."""
         ...

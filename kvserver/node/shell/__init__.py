@@ -1,1 +1,1 @@
-"""What runs the pure core: the loop, the disk, threads and clocks."""
+"""The I/O shell around the sans-I/O core: the event loop, the disk, threads and clocks."""

@@ -1,7 +1,7 @@
-"""Named places where a test can end the process, to prove what survives.
+"""Named failpoints at which a test can kill the process, to verify crash recovery.
 
-Armed by ``name`` or ``name:n`` (the n-th time it is reached), by a test that builds the server; nothing that a running
-installation reads can arm one. Not armed, a point costs a comparison.
+A test that builds the server arms one as ``name`` or ``name:n`` (the n-th hit). No production configuration can arm
+them. An unarmed point costs one comparison.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class CrashPoints:
     def __init__(self, armed: str = "") -> None:
         name, _, count = armed.partition(":")
         if name and name not in NAMES:
-            raise ValueError(f"no crash point {name!r}; there are {', '.join(NAMES)}")
+            raise ValueError(f"no crash point {name!r}; choose from {', '.join(NAMES)}")
         self._name = name
         self._left = int(count or 1)
 
     def reach(self, name: str) -> None:
-        """Pass a point; the process is killed when it is the armed one."""
+        """Kill the process if this crash point is armed and due."""
         if name == self._name:
             self._left -= 1
             if self._left <= 0:

@@ -1,26 +1,25 @@
-"""Drives an engine: carries out its orders on a loop, a clock, a log and a disk that are given as arguments.
+"""The driver: performs an engine's I/O on an injected loop, clock, WAL and snapshotter.
 
-This is the order in which things happen to a member. ``runner`` gives the driver asyncio, threads and the machine's
-clock; the simulation gives it virtual ones, and so tries this very order. A turn::
+This module defines the order of events in a member. ``runner`` supplies asyncio, threads and the system clock. The
+simulation supplies virtual ones, and so tests the same order. One turn::
 
     while the engine wants a turn:
-        begin the log write that it orders (the log lane does one at a time)
-        begin the snapshot that it orders
-        apply what is committed, tell of it and answer
-    when the write is durable: tell the engine, take the next turn
+        start the requested log write (the log executor runs one at a time)
+        start the requested snapshot
+        apply committed entries, notify watchers and respond
+    when the write is durable: report it to the engine, and run the next turn
 
-A small write on a quick disk is done at once, on the loop: handing it to a thread and back would take longer, and what
-comes in meanwhile would go into writes of its own. A member without others goes one step further. Entries that it
-writes are committed as soon as they are durable, so the member applies them while the disk works, and waits for the
-disk before anybody is told: from outside, nothing has happened until then. This holds for entries only. A member that
-was removed and does not know it yet may still ask for votes or send entries, so what is promised is durable before the
-answer leaves; and the commit of a membership change is durable before the change is in force.
+A small write on a fast disk runs inline on the loop: a round trip to a thread would take longer, and would split the
+requests that arrive meanwhile into more writes. A single-member cluster goes further. Its entries are committed as soon
+as they are durable, so it applies them while the disk is writing, and waits for the disk before it notifies any client.
+This holds for entries only. A removed member that does not know it yet may still request votes or send entries, so
+promises are durable before the response is sent, and the commit of a membership change is durable before the change
+takes effect.
 
-Blocking work never runs here but in a :class:`Lane`; its completion comes back as a callback on the loop. A failed
-write is final: nothing is acknowledged any more and the member has to end. The driver is also what the network calls:
-it implements ``transport.Receiver``.
+Blocking work runs in a :class:`Lane`, which calls back on the loop when it finishes. A failed write is fatal: nothing
+more is acknowledged, and the member must exit. The driver also implements ``transport.Receiver`` for the network.
 
-What must not live here: asyncio, threads, clocks, sockets.
+Not in this module: asyncio, threads, clocks and sockets.
 """
 
 from __future__ import annotations
@@ -51,49 +50,49 @@ BATCH_BOUNDS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
 
 
 class Timer(Protocol):
-    """Something that will happen, unless it is cancelled."""
+    """A handle to a scheduled callback."""
 
     def cancel(self) -> None:
-        """Let it not happen."""
+        """Cancel the callback."""
         ...
 
 
 class Loop(Protocol):
-    """What turns are scheduled on; asyncio's loop is one."""
+    """The scheduler for turns. An asyncio event loop satisfies this protocol."""
 
     def call_soon(self, callback: Callable[[], object], /) -> Timer:
-        """Call back in the next pass."""
+        """Schedule a callback for the next loop iteration."""
         ...
 
     def call_later(self, delay: float, callback: Callable[[], object], /) -> Timer:
-        """Call back after ``delay`` seconds."""
+        """Schedule a callback after ``delay`` seconds."""
         ...
 
 
 class Lane(Protocol):
-    """Does blocking work beside the loop, one piece at a time, in order."""
+    """Runs blocking tasks off the loop, one at a time, in submission order."""
 
     def submit(self, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Do some work.
+        """Queue a task.
 
         Args:
-            work: what to do.
-            done: called on the loop with the outcome, or what was raised.
+            work: the blocking function.
+            done: called on the loop with its return value or exception.
         """
         ...
 
     @property
     def is_quick(self) -> bool:
-        """Whether work ended so fast lately that it may as well be done on the loop, when nothing else waits."""
+        """Whether recent tasks were fast enough to run inline on the loop while the queue is empty."""
         ...
 
     def do(self, work: Callable[[], T]) -> T:
-        """Do some work at once, on the loop; raises what it raises. Only while nothing submitted is under way."""
+        """Run a task inline, propagating its exceptions. Allowed only while no submitted task is pending."""
         ...
 
 
 def result_or_error(work: Callable[[], T]) -> T | Exception:
-    """Do a lane's work; return what it returned or raised."""
+    """Run a task, and return its result or exception."""
     try:
         return work()
     except Exception as error:
@@ -101,7 +100,7 @@ def result_or_error(work: Callable[[], T]) -> T | Exception:
 
 
 def _timed(clock: Clock, seconds: Histogram, work: Callable[[], T]) -> T:
-    """Do some work, and count how long it took if it succeeds."""
+    """Run a task, and record its duration if it succeeds."""
     started = clock.monotonic()
     result = work()
     seconds.observe(clock.monotonic() - started)
@@ -109,7 +108,7 @@ def _timed(clock: Clock, seconds: Histogram, work: Callable[[], T]) -> T:
 
 
 class Measurements:
-    """What is measured while a member runs: log writes, their batches, snapshots, and applies that took too long."""
+    """The driver's metrics: log writes, batch sizes, snapshots and slow applies."""
 
     def __init__(self) -> None:
         self.fsync_seconds = Histogram()
@@ -129,22 +128,22 @@ class Driver:
     """Drives one engine.
 
     Args:
-        engine: what to drive.
-        wal: its log, replayed.
-        snapshotter: its snapshots.
-        segment_positions: the first entry's index and the position of each log segment.
+        engine: the engine to drive.
+        wal: the write-ahead log, already replayed.
+        snapshotter: the snapshot store.
+        segment_positions: the first entry index and the position of each log segment.
         loop: schedules turns and ticks.
-        clock: monotonic time.
+        clock: the monotonic clock.
         log_lane: writes the log.
-        snapshot_lane: writes snapshots and removes old files.
-        measurements: gets what is measured.
-        tick_seconds: the engine's tick.
-        slow_apply_seconds: applying for longer than this is worth a warning.
-        work_slice_seconds: long work holds the loop no longer than this, or than one slice of it.
-        reach: told of each named crash point.
-        flush: called when answers were given, to send them.
-        take_in: called before a turn and before a slice of long work, to take in the requests that are there already.
-        after_turn: called whenever something may have changed for those who watch the driver, or wait to be sent.
+        snapshot_lane: writes snapshots and deletes old files.
+        measurements: receives the metrics.
+        tick_seconds: the tick interval.
+        slow_apply_seconds: the apply duration above which a warning is logged.
+        work_slice_seconds: how long jobs may block the loop, rounded up to a whole slice.
+        reach: called at each named crash point.
+        flush: called to send buffered responses.
+        take_in: called before each turn and each job slice, to read requests that have already arrived.
+        after_turn: called whenever the driver's state may have changed or output may be buffered.
     """
 
     def __init__(
@@ -171,7 +170,7 @@ class Driver:
         engine.on_turn_wanted = self.wake
         engine.machine.before_telling = self._finish
         self.failure: StartupError | None = None
-        """Why the member had to stop by itself."""
+        """The fatal error that stopped the member, if any."""
         self._wal = wal
         self._snapshotter = snapshotter
         self._loop = loop
@@ -192,33 +191,33 @@ class Driver:
         self._stopping = False
         self._written_at = 0.0
         self._begun = False
-        """Whether the disk is still at work on what the engine was told is persisted."""
+        """Whether a write already reported to the engine as persisted is still in progress."""
         self._ticked_at = 0.0
         self._saving = False
         self._receiving: ReceivedSnapshot | None = None
         self._release_positions = segment_positions
-        # Where the log after the newest snapshot begins. Without it, a member that restarts after each snapshot would
-        # never release a segment.
+        # The log position after the newest snapshot. Without it, a member that restarts after each snapshot would never
+        # release a segment.
         restored = engine.machine.restored_index
         self._snapshot_positions = [position for first, position in segment_positions if first <= restored][-1:]
-        # Indexes of the newest snapshots that count: at first the one the member starts from, if there is one.
+        # The indexes of the newest committed snapshots, starting with the one that was restored, if any.
         self._snapshots = deque([restored], limits.SNAPSHOTS_KEPT)
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to tick and to take turns."""
+        """Start ticking and running turns."""
         self._ticked_at = self.engine.machine.now = self._clock.monotonic()
         self._ticker = self._loop.call_later(self._tick_seconds, self.tick)
         self.engine.start()
 
     def wake(self) -> None:
-        """Schedule a turn: all that arrives in this pass of the loop is handled in one."""
+        """Schedule one turn for all input that arrives in this loop iteration."""
         self._turn_scheduled = True
         self._loop.call_soon(self.turn)
 
     def stop(self) -> None:
-        """Refuse new requests and take no more turns; the write under way ends, a snapshot is given up."""
+        """Reject new requests and stop running turns. An in-flight write finishes; a snapshot is aborted."""
         self._stopping = True
         self.engine.stop()
         if self._ticker is not None:
@@ -226,7 +225,7 @@ class Driver:
 
     @property
     def is_started(self) -> bool:
-        """Whether it ticks."""
+        """Whether the driver has been started."""
         return self._ticker is not None
 
     @property
@@ -237,7 +236,7 @@ class Driver:
     # -- turns ----------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Carry out all that the engine orders now."""
+        """Run one turn, performing all work that the engine requests."""
         self._turn_scheduled = False
         self._take_in()
         if self.failure is None and not self._stopping:
@@ -250,7 +249,7 @@ class Driver:
     def _run_turn(self) -> None:
         engine = self.engine
         now = self._clock.monotonic
-        # What is applied in this turn was asked for before it: a lease never gets less than its full time.
+        # Every entry applied in this turn was requested before now, so a lease never gets less than its full TTL.
         engine.machine.now = now()
         while engine.turn_wanted:
             output = engine.ready()
@@ -263,7 +262,7 @@ class Driver:
             if output.write is not None:
                 self._write(output.write)
                 if self._begun:
-                    continue  # what it commits comes next
+                    continue  # fetch the entries that this write commits
             self._reach("after_save_before_apply")
             started = now()
             engine.apply()
@@ -278,9 +277,9 @@ class Driver:
                 try:
                     done(result)
                 except Exception:
-                    log.exception("an answer could not be given")
+                    log.exception("failed to deliver a response")
             if answers:
-                self._flush()  # at once: a client reads its answer while the rest of the turn is done here
+                self._flush()  # flush now, so that clients read their responses during the rest of the turn
                 self._reach("after_answers")
                 if seconds > self._slow_apply_seconds:
                     self._measurements.slow_applies += 1
@@ -299,10 +298,10 @@ class Driver:
             self._loop.call_soon(self.work)
 
     def work(self) -> None:
-        """Do a slice of the engine's long work."""
+        """Run a slice of the engine's long-running jobs."""
         self._take_in()
         if self._turn_scheduled:
-            self.turn()  # what came in during the last slice does not wait for this one as well
+            self.turn()  # requests that arrived during the last slice must not wait for another
         self._work_scheduled = False
         if self.failure is not None or self._stopping:
             return
@@ -323,47 +322,47 @@ class Driver:
         self._after_turn()
 
     def tick(self) -> None:
-        """Let one tick of the engine pass."""
+        """Tick the engine and schedule the next tick."""
         self._ticker = self._loop.call_later(self._tick_seconds, self.tick)
         now = self._clock.monotonic()
         late = now - self._ticked_at - self._tick_seconds
         self._ticked_at = now
         if late > self._tick_seconds and self.engine.is_leader:
             self._measurements.late_heartbeats += 1
-            log.warning("heartbeats left %.3f s late: the disk is slow, or this machine is overloaded", late)
+            log.warning("heartbeats were sent %.3f s late: the disk is slow or this machine is overloaded", late)
         try:
             self.engine.tick(now)
         except Exception as error:
             self._fail(error)
 
-    # -- other members --------------------------------------------------------------------------------------------
+    # -- peers ----------------------------------------------------------------------------------------------------
 
     def step(self, messages: Sequence[Message]) -> None:
-        """Take Raft messages of another member, and take a turn at once: the sender waits for its answer."""
+        """Process Raft messages from a peer and run a turn immediately, because the sender is waiting."""
         self._take(partial(self.engine.step, messages))
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
-        """Answer a call of another member."""
+        """Handle a call from a peer."""
         self._take(partial(self.engine.answer, member_id, kind, payload, done))
 
     def unreachable(self, member_id: int) -> None:
-        """Note that messages to a member were lost."""
+        """Report that messages to a peer were dropped."""
         self.engine.unreachable(member_id)
 
     def gone(self, member_id: int) -> None:
-        """Note that a member's process has ended."""
+        """Report that a peer's process has exited."""
         self._take(partial(self.engine.gone, member_id))
 
     def acknowledged_by(self, member_id: int) -> Acknowledged:
-        """Return what another member is known to have made durable."""
+        """Return the state that a peer has acknowledged as durable."""
         return self.engine.raft.acknowledged_by(member_id)
 
     def check_acknowledged(self, member_id: int, known: Acknowledged) -> None:
-        """End if this member lacks what another one has witnessed."""
+        """Fence this member if it has lost state that it acknowledged to a peer."""
         self._take(partial(self.engine.raft.check_acknowledged, member_id, known))
 
     def fence(self, reason: str) -> None:
-        """End, and keep this log from ever being started again: it was rolled back or cloned."""
+        """Stop the member and mark its log as unusable, because it was rolled back or cloned."""
         if self.is_stopping:
             return
         log.error("this member is fenced: %s", reason)
@@ -374,7 +373,7 @@ class Driver:
         self._end(MemberFencedError(reason))
 
     def receive_snapshot(self, message: Message) -> ReceivedSnapshot | None:
-        """Begin to take a snapshot, one at a time."""
+        """Start receiving a snapshot. Only one is received at a time."""
         busy = self._receiving is not None and self._receiving.is_open
         if busy or self.is_stopping or message.snapshot is None or not self.engine.wants_snapshot(message):
             return None
@@ -382,7 +381,7 @@ class Driver:
         return self._receiving
 
     def install_snapshot(self, message: Message) -> None:
-        """Install the snapshot that was received: it is durable."""
+        """Install a received snapshot, which must be durable."""
         snapshot = message.snapshot
         assert snapshot is not None
         self._reach("after_snapshot_received")
@@ -390,7 +389,7 @@ class Driver:
         self._take(partial(self.engine.install_snapshot, message, partial(self._snapshotter.open, info)))
 
     def _take(self, what: Callable[[], None]) -> None:
-        """Give the engine something from outside, and take a turn at once unless one is coming or under way."""
+        """Pass an input to the engine, and run a turn immediately unless one is scheduled or running."""
         if self.is_stopping:
             return
         begun = self.engine.begin_turn()
@@ -404,7 +403,7 @@ class Driver:
     # -- the log --------------------------------------------------------------------------------------------------
 
     def _write(self, write: LogWrite) -> None:
-        """Begin a write of the log."""
+        """Start a log write."""
         self._reach("before_save")
         ready = write.ready
         entries = 0 if ready is None else len(ready.entries)
@@ -418,7 +417,7 @@ class Driver:
         lane = self._log_lane
         self._written_at = self._clock.monotonic()
         is_small = sum(len(payload) for _, payload in records) <= limits.INLINE_WRITE_BYTES_MAX
-        # While an entry takes many steps, nobody is answered sooner if the loop waits for the disk.
+        # During a multi-step entry, blocking the loop on the disk would not speed up any response.
         if self.engine.is_amid_entry or not is_small or not lane.is_quick:
             self._measurements.delays.writing_since = self._written_at
             lane.submit(partial(wal.write, records), partial(self._write_ended, write))
@@ -432,7 +431,7 @@ class Driver:
             self._written(write, position)
 
     def _finish(self) -> None:
-        """Wait until what was begun is durable, if anything was."""
+        """Wait until the write started with ``wal.begin`` is durable, if there is one."""
         if not self._begun:
             return
         self._log_lane.do(self._wal.finish)
@@ -449,7 +448,7 @@ class Driver:
 
     def _write_ended(self, write: LogWrite, outcome: Position | Exception) -> None:
         self._measurements.delays.writing_since = None
-        if self.failure is not None:  # the member ended meanwhile, and its stop waits for this
+        if self.failure is not None:  # the member failed meanwhile, and its shutdown waits for this write
             self.engine.write_failed()
             self._after_turn()
         elif isinstance(outcome, Exception):
@@ -464,7 +463,7 @@ class Driver:
             self.turn()
 
     def _written(self, write: LogWrite, position: Position | None) -> None:
-        """Note that a write is durable, or will be before anybody learns of it."""
+        """Handle a write that is durable, or will be before its effects are observable."""
         self._reach("after_save")
         if position is not None:
             if write.installed_index:
@@ -476,21 +475,21 @@ class Driver:
         self.engine.persisted(write)
 
     def _note_position(self, first_index: int, position: Position) -> None:
-        """Remember one (index, position) for each segment: that tells which segments a snapshot makes needless."""
+        """Record one (index, position) per segment, to find the segments that a snapshot makes obsolete."""
         positions = self._release_positions
         if not positions or positions[-1][1].segment != position.segment:
             positions.append((first_index, position))
 
     def _restart_log(self, snapshot_index: int, position: Position) -> None:
-        """Drop the log before the snapshot of another member: what stands there does not count any more."""
+        """Delete the log before a received snapshot, whose entries are now void."""
         self._release_positions = [(snapshot_index + 1, position)]
         self._snapshot_positions = [position]
         self._release_before(snapshot_index, position)
 
     def _release_log(self, snapshot_index: int) -> None:
-        """Drop what only the snapshots before the previous one needed, now that the newest counts."""
+        """After a snapshot is committed, delete the files that the last two snapshots do not need."""
         if snapshot_index <= self._snapshots[-1]:
-            return  # saved again with nothing new in it, or overtaken by another member's: the one before is needed yet
+            return  # unchanged, or superseded by a received snapshot: the previous one is still needed
         needed = None
         for first_index, position in self._release_positions:
             if first_index <= snapshot_index + 1:
@@ -505,9 +504,9 @@ class Driver:
         self._release_before(snapshot_index, oldest)
 
     def _release_before(self, snapshot_index: int, position: Position | None) -> None:
-        """Remove the snapshots and the log that nobody falls back on, now that one more snapshot counts."""
+        """Record a committed snapshot, and delete the snapshots and log segments no longer needed as a fallback."""
         self._snapshots.append(snapshot_index)
-        # Newer ones stay, whether they count or not: another member's state may be on its way to count.
+        # Keep newer snapshots even if uncommitted: a received one may be about to be committed.
         oldest = self._snapshots[0]
 
         def release() -> None:
@@ -515,15 +514,15 @@ class Driver:
             if position is not None:
                 self._wal.release_before(position)
 
-        # In the lane: unlinking large files takes tens of milliseconds.
+        # Off the loop, because unlinking large files takes tens of milliseconds.
         self._snapshot_lane.submit(release, self._released)
 
     def _released(self, outcome: Exception | None) -> None:
         if outcome is not None:
-            log.warning("old log segments or snapshots could not be removed, they stay: %s", outcome)
+            log.warning("could not remove old log segments or snapshots: %s", outcome)
 
     def end_removed(self) -> None:
-        """End because this member was removed: it applied that itself, or another member said so."""
+        """Stop because this member was removed, according to its own log or to a peer."""
         self.engine.knows_removed = True
         self._end(
             MemberRemovedError(
@@ -533,10 +532,10 @@ class Driver:
         )
 
     def _fail(self, error: Exception) -> None:
-        """Stop for good: nothing is acknowledged any more, and the process has to end.
+        """Stop permanently: nothing more is acknowledged, and the process must exit.
 
-        After a failed write nobody knows what is on the disk. After a failed turn entries may have been handed out and
-        not applied, and this member would differ from its log.
+        After a failed write, the disk contents are unknown. After a failed turn, committed entries may have been
+        skipped, so the state could diverge from the log.
         """
         if self.failure is not None:
             return
@@ -545,10 +544,10 @@ class Driver:
             return
         if isinstance(error, StorageFailedError):
             what = "the disk failed"
-            log.critical("%s, the member stops: %s", what, error)
+            log.critical("%s, stopping the member: %s", what, error)
         else:
             what = "applying the log failed"
-            log.critical("%s, the member stops", what, exc_info=error)
+            log.critical("%s, stopping the member", what, exc_info=error)
         self.engine.write_failed()
         self._end(StartupError(f"{what}: {error}"))
 
@@ -564,19 +563,19 @@ class Driver:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     def _save_snapshot(self, order: SnapshotOrder) -> None:
-        """Write a snapshot: chunks are made on the loop, one a pass, compressed and written in the lane."""
+        """Save a snapshot. Chunks are produced on the loop, one per iteration, and compressed and written off it."""
         self._saving = True
         _SnapshotSave(self, order, self._snapshotter, self._snapshot_lane, self._clock.monotonic()).begin()
 
     def commit_snapshot(self, writer: SnapshotWriter) -> SnapshotInfo:
-        """Make a snapshot durable, and return what it is; called in the lane."""
+        """Make a snapshot durable and return its metadata. Runs on the snapshot executor."""
         return _timed(self._clock, self._measurements.snapshot_fsync_seconds, writer.commit)
 
     def snapshot_ended(self, order: SnapshotOrder, outcome: SnapshotInfo | Exception | None, started: float) -> None:
-        """Note that a snapshot is durable, or why it is not; None if it was given up."""
+        """Handle the end of a snapshot save: its metadata, an exception, or None if it was aborted."""
         self._saving = False
         if isinstance(outcome, Exception):
-            # The log is whole, so nothing is lost; what a full disk does to the log shows there.
+            # The log is intact, so no data is lost. If the disk is full, log writes report that separately.
             log.error("could not save the snapshot at index %d", order.index, exc_info=outcome)
             self.engine.snapshot_failed(KvError(f"kvserver: snapshot failed: {outcome}"))
         elif outcome is not None:
@@ -589,12 +588,12 @@ class Driver:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether work that takes long should be given up."""
+        """Whether long-running work should be aborted."""
         return self._stopping or self.failure is not None
 
 
 class _SnapshotSave:
-    """One snapshot of this member on its way to the disk."""
+    """An in-progress save of this member's own snapshot."""
 
     def __init__(
         self, driver: Driver, order: SnapshotOrder, snapshotter: Snapshotter, lane: Lane, started: float
@@ -643,19 +642,19 @@ class _SnapshotSave:
 
 
 class ReceivedSnapshot:
-    """A snapshot that another member streams, on its way to this member's disk; a ``transport.SnapshotReceiver``.
+    """Writes a snapshot streamed by a peer to disk. Implements ``transport.SnapshotReceiver``.
 
-    It becomes a file like those of the member's own snapshots. The file counts once the log says so, which the engine
-    orders after ``commit``; until then a crash leaves a file that the next start removes. If the log came past the
-    snapshot meanwhile, the file never counts, and goes when the snapshots of its age go.
+    The file has the same format as the member's own snapshots. It is committed by a log record, which the engine writes
+    after ``commit``; if the member crashes before that, the next start deletes the file. If the log has overtaken the
+    snapshot meanwhile, the file is never committed, and is pruned with the other snapshots of its age.
 
-    Its methods are called off the loop, one call at a time.
+    The methods are called off the loop, one at a time.
 
     Args:
-        snapshotter: the member's snapshots.
-        snapshot: what the other member announced.
-        clock: monotonic time.
-        measurements: gets how long it took.
+        snapshotter: the snapshot store.
+        snapshot: the metadata that the peer announced.
+        clock: the monotonic clock.
+        measurements: receives the durations.
     """
 
     def __init__(self, snapshotter: Snapshotter, snapshot: Snapshot, clock: Clock, measurements: Measurements) -> None:
@@ -666,7 +665,7 @@ class ReceivedSnapshot:
         self._snapshot = snapshot
         self._writer: SnapshotWriter | None = None
         self.is_open = True
-        """Whether more may come."""
+        """Whether the transfer is still in progress."""
 
     def write(self, chunk: bytes) -> None:
         """Write the next chunk."""
@@ -679,7 +678,7 @@ class ReceivedSnapshot:
         self.is_open = False
 
     def abort(self) -> None:
-        """Remove what was written."""
+        """Delete the partial file."""
         self.is_open = False
         if self._writer is not None:
             self._writer.abort()

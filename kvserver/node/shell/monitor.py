@@ -1,4 +1,4 @@
-"""Measures what makes a member late: work that holds the loop, and pauses of the garbage collector."""
+"""Measures event loop stalls and garbage collector pauses, and exports the node's metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STALL_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.
 
 
 class Monitor(Measurements):
-    """What the driver measures, and histograms of loop stalls and collector pauses and the worst stall seen."""
+    """The driver's metrics, plus histograms of loop stalls and GC pauses, and the worst stall seen."""
 
     INTERVAL_SECONDS = 0.02
 
@@ -27,19 +27,19 @@ class Monitor(Measurements):
         self._clock = clock
         self._handle: asyncio.TimerHandle | None = None
         self.due = 0.0
-        """When the loop should come by next: it has been stalled since then if that is past."""
+        """When the next probe is due. If this is in the past, the loop has been stalled since then."""
         self._gc_started = 0.0
         self.stalls = Histogram(STALL_BOUNDS_SECONDS)
         self.worst_stall_seconds = 0.0
         self.gc_pauses = Histogram(STALL_BOUNDS_SECONDS)
 
     def start(self) -> None:
-        """Begin to watch the running loop."""
+        """Start monitoring the running loop."""
         self._schedule()
         gc.callbacks.append(self._collector)
 
     def stop(self) -> None:
-        """Stop watching."""
+        """Stop monitoring."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -65,7 +65,7 @@ class Monitor(Measurements):
 
 
 def node_samples(engine: Engine, monitor: Monitor) -> Callable[[], Mapping[str, Value]]:
-    """Make the source of the node's metrics: its counters, read at each scrape."""
+    """Return the node's metrics source, which reads the counters at each scrape."""
 
     def samples() -> Mapping[str, Value]:
         machine = engine.machine

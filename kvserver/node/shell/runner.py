@@ -1,7 +1,7 @@
-"""The asyncio shell of a member: gives its driver a real loop, clock and disk.
+"""The asyncio shell of a member: runs its driver on a real loop, clock and disk.
 
-Everything happens on the loop thread but long disk writes: one thread writes the log, another one snapshots. What is
-written on the loop thread itself, and in which order things happen, is the business of ``driver``.
+Everything runs on the loop thread except slow disk writes: one thread writes the log, and another writes snapshots.
+``driver`` decides which writes run inline, and the order of events.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ T = TypeVar("T")
 
 
 class ThreadLane:
-    """A thread that does one piece of work at a time, in order.
+    """A thread that runs tasks one at a time, in submission order.
 
     Args:
-        name: the thread's.
-        loop: completions are called on its thread.
-        clock: measures the work.
+        name: the thread name.
+        loop: the loop on which completion callbacks run.
+        clock: times the tasks.
     """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
         self._clock = clock
-        self._seconds = 0.0  # what a piece took lately, on average
+        self._seconds = 0.0  # moving average of the task duration
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
     def submit(self, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Do some work in the thread; see ``driver.Lane``. Hot: one call a batch of writes (benchmark ``put``)."""
+        """Queue a task; see ``driver.Lane``. Hot: called once per batch of writes (benchmark ``put``)."""
         self._queue.put(partial(self._carry_out, work, done))
 
     @property
     def is_quick(self) -> bool:
-        """Whether the work took little time lately, the work alone, not the ways between threads."""
+        """Whether recent tasks were fast, excluding the handoff between threads."""
         return self._seconds < limits.INLINE_WRITE_SECONDS_MAX
 
     def do(self, work: Callable[[], T]) -> T:
-        """Do some work at once, on the caller's thread. Hot: one call a small write."""
+        """Run a task on the calling thread. Hot: called once per small write."""
         started = self._clock.monotonic()
         try:
             return work()
@@ -64,7 +64,7 @@ class ThreadLane:
             self._seconds += (self._clock.monotonic() - started - self._seconds) * limits.INLINE_WRITE_WEIGHT
 
     def close(self) -> None:
-        """Finish what was submitted and end the thread."""
+        """Finish the queued tasks and stop the thread."""
         self._queue.put(None)
         self._thread.join()
 
@@ -77,25 +77,25 @@ class ThreadLane:
         try:
             self._loop.call_soon_threadsafe(finish, result)
         except RuntimeError:
-            log.debug("the loop was closed while the last work of thread %s ran", self._thread.name)
+            log.debug("the loop was closed while thread %s ran its last task", self._thread.name)
 
 
 class Runner:
     """Runs one member on asyncio.
 
     Args:
-        engine: what to run.
-        wal: its log, replayed.
-        snapshotter: its snapshots.
-        segment_positions: the first entry's index and the position of each log segment.
-        clock: monotonic time.
-        monitor: gets the measurements.
-        tick_seconds: the engine's tick.
-        slow_apply_seconds: applying for longer than this is worth a warning.
-        crash_points: where a test wants the process to die.
-        on_failure: called once when the member had to stop by itself.
-        flush: called to send what was answered.
-        take_in: called to take in the requests that are there already.
+        engine: the engine to run.
+        wal: the write-ahead log, already replayed.
+        snapshotter: the snapshot store.
+        segment_positions: the first entry index and the position of each log segment.
+        clock: the monotonic clock.
+        monitor: receives the metrics.
+        tick_seconds: the tick interval.
+        slow_apply_seconds: the apply duration above which a warning is logged.
+        crash_points: failpoints for tests.
+        on_failure: called once if the member stops on a fatal error.
+        flush: called to send buffered responses.
+        take_in: called to read requests that have already arrived.
     """
 
     def __init__(
@@ -141,30 +141,30 @@ class Runner:
         self._drained: asyncio.Event | None = None
         self._idle: asyncio.Event | None = None
         self.receiver: Receiver = self._driver
-        """What the network calls."""
+        """The callbacks for the network."""
         self.end_removed = self._driver.end_removed
         self.ready: asyncio.Future[None] = self._loop.create_future()
-        """Done when this member serves: it leads, and has applied all that was committed before; fails if it cannot."""
+        """Resolves once this member has caught up and can serve, or fails with the error that stopped it."""
 
     def start(self) -> None:
-        """Begin to tick and to run turns."""
+        """Start ticking and running turns."""
         self._monitor.start()
         self._driver.start()
 
     def check(self) -> None:
-        """Raise the ``StartupError`` for which the member had to stop by itself, if it had to."""
+        """Raise the ``StartupError`` that stopped the member, if any."""
         if self._driver.failure is not None:
             raise self._driver.failure
 
     def _after_turn(self) -> None:
-        """Send what was answered, and tell those who wait for the member to get somewhere."""
+        """Flush responses, and wake the tasks waiting for the member to be ready, drained or idle."""
         driver = self._driver
         if driver.failure is not None and not self._failed:
             self._failed = True
             if not self.ready.done():
                 self.ready.set_exception(driver.failure)
             self._on_failure(driver.failure)
-        self._flush()  # only now: after a failure the connections are aborted, with all that waited in them
+        self._flush()  # only after on_failure, which aborts the connections and discards their buffered responses
         if not self.ready.done() and self.engine.is_serving:
             self.ready.set_result(None)
         if self._drained is not None and (self._failed or self.engine.is_drained):
@@ -173,7 +173,7 @@ class Runner:
             self._idle.set()
 
     async def drain(self, grace_seconds: float) -> None:
-        """Hand leadership over, refuse new requests, and let those under way end; for ``grace_seconds`` at most."""
+        """Transfer leadership, reject new requests, and wait for in-flight ones, for at most ``grace_seconds``."""
         engine = self.engine
         if self._failed or not self._driver.is_started:
             engine.drain()
@@ -187,15 +187,15 @@ class Runner:
                 await stepped_down.wait()
                 engine.drain()
                 if not engine.is_drained:
-                    self._drained.clear()  # turns that were taken before set it
+                    self._drained.clear()  # earlier turns may have set it
                     await self._drained.wait()
         except TimeoutError:
             engine.drain()
-            what = "requests did not end" if stepped_down.is_set() else "no other member took over leadership"
-            log.warning("%s within %.1f s of the stop", what, grace_seconds)
+            what = "requests did not finish" if stepped_down.is_set() else "no other member took over leadership"
+            log.warning("%s within the shutdown grace period of %.1f s", what, grace_seconds)
 
     async def stop(self) -> None:
-        """Refuse new requests, finish the write under way, give up a snapshot, end the threads."""
+        """Reject new requests, finish the in-flight write, abort any snapshot, and stop the threads."""
         self._driver.stop()
         self._monitor.stop()
         if not self._driver.is_idle:

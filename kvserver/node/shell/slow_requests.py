@@ -1,7 +1,7 @@
-"""Counts slow requests, and logs them: what was asked, how long it took, and where the time went.
+"""Counts and logs slow requests, with a breakdown of where the time went.
 
-The time is shared out among what held the member up meanwhile (``delays``). What is left is put down to the other
-members if the request needs them: their disks, the network, an election. Keys are logged, values and passwords never.
+The duration is attributed to the delays recorded during the request (``stalls``). If the request involves peers, the
+remainder is attributed to them: their disks, the network or an election. Keys are logged, values and passwords never.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvserver.node.shell.stalls import Span, shares, within
 log = logging.getLogger(__name__)
 
 LINES_A_SECOND_MAX = 5
-"""One slow write of the disk makes thousands of requests slow, and their lines would make the next ones so."""
+"""The log rate limit. One slow disk write delays thousands of requests, and logging them all would delay more."""
 
 KEY_BYTES_SHOWN_MAX = 200
 
@@ -38,17 +38,17 @@ _WITH_PASSWORD = frozenset(("Authenticate", "UserAdd", "UserChangePassword"))
 
 
 class SlowRequests:
-    """The slow requests of one member.
+    """The slow-request log of one member.
 
     Args:
-        engine: the member.
-        monitor: knows what held it up.
+        engine: the member's engine.
+        monitor: provides the recorded delays.
     """
 
     def __init__(self, engine: Engine, monitor: Monitor) -> None:
         self._engine = engine
         self._monitor = monitor
-        # A rate misses the first increase of a series that was not there before.
+        # Start at zero, because rate() misses the first increase of a new series.
         self._counts: Counter[tuple[str, ...]] = Counter(
             {(name,): 0 for name in ("Range", "Put", "DeleteRange", "Txn")}
         )
@@ -61,7 +61,7 @@ class SlowRequests:
         return {"kvserver_slow_requests_total": self._counts}
 
     def note(self, slow: SlowRequest) -> None:
-        """Count a request that was just answered, and log it unless this second has had its lines."""
+        """Count a slow request, and log it unless the rate limit is reached."""
         self._counts[slow.method,] += 1
         now = slow.started + slow.seconds
         if now - self._second_began >= 1.0:
@@ -76,14 +76,14 @@ class SlowRequests:
         log.warning("slow request: %s took %.3f s", slow.method, slow.seconds, extra=fields)
 
     def _spent(self, slow: SlowRequest, now: float) -> dict[str, float]:
-        """Return the seconds of a request by cause, the largest first."""
+        """Return a request's duration in seconds by cause, largest first."""
         delays, window = self._monitor.delays, (slow.started, now)
-        causes: dict[str, Iterable[Span]] = {"apply": delays.apply}  # first: it may go on while the disk works
+        causes: dict[str, Iterable[Span]] = {"apply": delays.apply}  # first, because applying can overlap a disk write
         if slow.method in _WRITES:
             writes = within(
                 window, (*delays.disk, (now if delays.writing_since is None else delays.writing_since, now))
             )
-            # A request waits for two at most: the one under way when it comes, and its own.
+            # A request waits for at most two writes: the one in flight when it arrives, and its own.
             causes["disk"] = nlargest(2, writes, key=lambda span: span[1] - span[0])
         if slow.method in _SCANS:
             causes["scan"] = delays.scan
@@ -101,7 +101,7 @@ class SlowRequests:
 
 
 def _described(slow: SlowRequest) -> dict[str, object]:
-    """Return who asked for what, and the sizes; of a txn, the first key stands for all."""
+    """Return the log fields for a request: client, key and sizes. For a txn, only the first key is logged."""
     fields: dict[str, object] = {"remote": slow.remote}
     request, result = slow.request, slow.result
     if isinstance(request, Txn):
@@ -110,7 +110,7 @@ def _described(slow: SlowRequest) -> dict[str, object]:
     for name in ("key", "range_end"):
         if key := getattr(request, name, b""):
             fields[name.replace("_", "-")] = key[:KEY_BYTES_SHOWN_MAX].decode("utf-8", "backslashreplace")
-    if slow.method not in _WITH_PASSWORD:  # the size would tell its length
+    if slow.method not in _WITH_PASSWORD:  # the size would reveal the password length
         fields["request-bytes"] = slow.request_bytes
     if isinstance(result, KvError):
         fields["error"] = result.message

@@ -1,7 +1,7 @@
-"""When a member lately was held up, and by what: noted as it happens, read for a request that turns out slow.
+"""Records a member's recent delays and their causes, for explaining slow requests afterwards.
 
-So a request carries nothing but the time of its start. Quick steps are not noted: under load the disk is always at
-work, and yet no reason for a slow request unless single writes take long.
+A request therefore needs to carry only its start time. Fast operations are not recorded: under load the disk is always
+busy, but it explains a slow request only if individual writes are slow.
 """
 
 from __future__ import annotations
@@ -10,24 +10,24 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 
 NOTABLE_SECONDS = 0.005
-"""A disk write, an apply or a stall that is shorter is not noted."""
+"""Disk writes, applies and stalls shorter than this are not recorded."""
 
 SPANS_MAX = 1024
-"""Of one kind: at least five seconds of them, about as long as a request may wait."""
+"""The spans kept per cause: at least five seconds' worth, roughly the request timeout."""
 
 Span = tuple[float, float]
 """Start and end on the monotonic clock."""
 
 
 class Delays:
-    """The latest spans of each kind, oldest first.
+    """The most recent spans of each cause, oldest first.
 
     Attributes:
-        disk: writes of the log.
-        writing_since: the start of the write that is under way on the log thread, if there is one.
-        apply: applying entries, at once or in slices.
+        disk: log writes.
+        writing_since: the start of the write in flight on the log thread, if any.
+        apply: applying entries, in one step or in slices.
         scan: slices of large ranges, hashes and compactions.
-        stall: the loop did not run, for whatever reason.
+        stall: event loop stalls of any cause.
     """
 
     def __init__(self) -> None:
@@ -39,20 +39,20 @@ class Delays:
 
 
 def note_slice(spans: deque[Span], start: float, end: float) -> None:
-    """Note a slice of long work; slices that follow each other closely make one span."""
+    """Record a job slice, merging it with the previous span if the gap is small."""
     if spans and start - spans[-1][1] < NOTABLE_SECONDS:
         start = spans.pop()[0]
     spans.append((start, end))
 
 
 def within(window: Span, spans: Iterable[Span]) -> list[Span]:
-    """Return the parts of spans that lie in a window."""
+    """Return the spans clipped to a window."""
     first, last = window
     return [(max(start, first), min(end, last)) for start, end in spans if end > first and start < last]
 
 
 def shares(window: Span, causes: Mapping[str, Iterable[Span]]) -> dict[str, float]:
-    """Return the seconds of a window that each cause covers; where several do, the first of them counts.
+    """Return the seconds of a window covered by each cause. Overlaps are attributed to the first cause.
 
     >>> shares((10.0, 20.0), {"disk": [(1, 2), (8, 13)], "stall": [(11, 12), (12, 15), (19, 30)]})
     {'disk': 3.0, 'stall': 3.0}

@@ -1,1 +1,1 @@
-"""What runs once, before a member serves: its data directory, its place in the cluster, its parts put together."""
+"""Member startup: opening the data directory, bootstrapping or joining a cluster, and assembling the engine."""

@@ -1,4 +1,4 @@
-"""Puts one member together: from a configuration and a data directory to an engine that is ready to run."""
+"""Assembles a ready-to-run engine from a configuration and a data directory."""
 
 from __future__ import annotations
 
@@ -41,24 +41,24 @@ class Assembly:
 
 
 def whom_to_ask(config: Config, fs: FileSystem) -> tuple[str, ...]:
-    """Return the peer URLs of running members to ask for their :class:`ClusterView` first; none for a known member."""
+    """Return the peer URLs to query for a :class:`ClusterView` before startup; empty if the member has a log."""
     return () if has_log(fs, config.wal_path) else bootstrap.whom_to_ask(config)
 
 
 def assemble(
     config: Config, fs: FileSystem, rng: Rng, view: ClusterView | None = None, identity: Identity | None = None
 ) -> Assembly:
-    """Open or create the data directory and build the member that it holds.
+    """Open or create the data directory, and build the member from it.
 
     Args:
         config: the configuration.
         fs: the file system.
         rng: randomness for election timeouts.
-        view: what the first of :func:`whom_to_ask` that answered said; None if nobody did.
-        identity: who a new member is, where ``--join`` has settled that.
+        view: the first response from the peers of :func:`whom_to_ask`, or None if none responded.
+        identity: a new member's identity, if ``--join`` has determined it.
 
     Raises:
-        StartupError: the configuration and the directory do not fit, or the directory cannot be used.
+        StartupError: the configuration does not match the directory, or the directory is unusable.
     """
     data_dir = open_data_dir(
         fs,
@@ -77,10 +77,10 @@ def assemble(
 
 
 def _found(config: Config, view: ClusterView | None, identity: Identity | None, snapshotter: Snapshotter) -> Identity:
-    """Work out who a new member is, and give it the data it begins with."""
+    """Determine a new member's identity, and save its initial snapshot if it has one."""
     if not config.initial_snapshot:
         return identity or bootstrap.found(config, view)
-    from kvserver.node.start.initial_snapshot import InitialSnapshot, ProgressLog  # most members begin without one
+    from kvserver.node.start.initial_snapshot import InitialSnapshot, ProgressLog  # rarely needed
 
     path = config.initial_snapshot
     return InitialSnapshot(path, progress=ProgressLog(path), identity=identity).found(config, view, snapshotter)
@@ -102,7 +102,7 @@ def _build_engine(
     headers = HeaderEncoder(identity.cluster_id, identity.member_id)
     machine = StateMachine(
         headers,
-        lease_ttl_min_seconds=1,  # no flag may decide what an entry does; who takes a grant raises its TTL before
+        lease_ttl_min_seconds=1,  # apply must not depend on flags; the proposer enforces the minimum TTL
         progress_interval_ticks=max(1, round(config.progress_interval_seconds * ticks_per_second)),
         token_ttl_seconds=config.auth_token_ttl,
     )
@@ -120,7 +120,7 @@ def _build_engine(
     if config.force_new_cluster:
         initial = force_new_cluster(data_dir, initial)
         if is_fenced:
-            data_dir.wal.set_fenced(False)  # the members that it made promises to are removed now
+            data_dir.wal.set_fenced(False)  # the peers that it made promises to are now removed
     raft = RawNode(
         RaftConfig(
             id=identity.member_id,
@@ -133,7 +133,7 @@ def _build_engine(
         initial,
     )
     if identity.founders and not raft.last_index() and not raft.term:
-        # Also a member that was killed between creating its log and the first write to it.
+        # This also covers a member that was killed between creating its log and the first write.
         raft.bootstrap([(member.member_id, member.message().SerializeToString()) for member in identity.founders])
     headers.set_term(raft.term)
     settings = EngineSettings(
@@ -159,7 +159,7 @@ def _build_engine(
 
 
 def _memory_bytes(config: Config) -> int:
-    """Return the memory that the process may use, before the state is loaded; 0 if that is unknown."""
+    """Return the process's memory budget, or 0 if it is unknown. Call this before loading the state."""
     if config.memory_budget_bytes:
         return config.memory_budget_bytes
     limit = memory_limit.detect()
@@ -169,12 +169,12 @@ def _memory_bytes(config: Config) -> int:
 
 
 def _members_known(machine: StateMachine, initial: InitialState) -> list[Member]:
-    """Return the members as they are after all changes in the log."""
+    """Return the members after all membership changes in the log."""
     membership = Membership(machine.membership.members(), machine.membership.removed())
     for entry in initial.entries:
         if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
             change = ConfChange.decode(entry.data)
             if change.changes:
-                with suppress(KvError):  # it has no effect when it is applied either
+                with suppress(KvError):  # the change is also a no-op when it is applied
                     membership.change(change)
     return membership.members()

@@ -1,15 +1,15 @@
-"""The identity of a member that has no log yet: a founder of a new cluster, or one that joins a running cluster.
+"""Determines the identity of a member without a log, which bootstraps a new cluster or joins a running one.
 
-All founding members are started with the same ``--initial-cluster``. From it they compute the same ids and the same
-first log entries without a word between them. Two mistakes could make a second cluster, or let a member vote twice in
-one term. They are refused here as far as other members can be asked:
+All initial members are started with the same ``--initial-cluster``, from which they independently compute the same ids
+and first log entries. Two mistakes could create a second cluster, or let a member vote twice in one term. Both are
+rejected here, provided that a peer is reachable:
 
-- a member that lost its data founds again (it does not know any more how it has voted);
-- members are given different lists.
+- a member that lost its data, and so its votes, bootstraps again;
+- members are given different member lists.
 
-A member that joins has been added to the cluster before (``member add``), and learns its id from the others, by its
-peer URLs. What the others say is a :class:`ClusterView`; who asks them is not this module's business. Once there is a
-log nothing here counts any more: the flags that found a cluster are then ignored, as in etcd.
+A joining member must have been added with ``member add``. It finds its id by looking up its peer URLs in the
+:class:`ClusterView`, which the caller fetches from the peers. As in etcd, the bootstrap flags are ignored once the
+member has a log.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ class ClusterView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a member is: worked out once, before its log is made, and written at the head of every log segment.
+    """A member's identity: determined before its log is created, and written in the header of every log segment.
 
     Attributes:
-        cluster_id: the cluster's id.
-        member_id: its own.
-        founders: the members that the log begins with; none for a member that joined, whose log comes from the leader.
-        snapshot: index and term of the snapshot that the log begins after, if the cluster began with one.
+        cluster_id: the cluster id.
+        member_id: the member id.
+        founders: the initial members that start the log; empty for a joined member, which gets its log from the leader.
+        snapshot: the index and term of the cluster's initial snapshot, if it has one.
     """
 
     cluster_id: int
@@ -53,7 +53,7 @@ class Identity:
 
 
 def encode_members(members: Iterable[Member]) -> bytes:
-    """Return the members as the peer port lists them under ``/members``: etcd's JSON."""
+    """Encode the members for the peer port's ``/members`` endpoint, in etcd's JSON format."""
     return orjson.dumps(
         [
             {
@@ -69,14 +69,14 @@ def encode_members(members: Iterable[Member]) -> bytes:
 
 
 def decode_view(body: bytes, cluster_id: str) -> ClusterView:
-    """Read the answer to ``/members``.
+    """Decode a ``/members`` response.
 
     Args:
-        body: the JSON.
-        cluster_id: the header ``X-Etcd-Cluster-ID``, hexadecimal.
+        body: the JSON body.
+        cluster_id: the hexadecimal ``X-Etcd-Cluster-ID`` header.
 
     Raises:
-        ValueError: it is not such an answer, or lists nobody: who answered has not begun yet.
+        ValueError: the response is malformed, or lists no members because the peer has not bootstrapped yet.
     """
     try:
         members = tuple(
@@ -93,34 +93,34 @@ def decode_view(body: bytes, cluster_id: str) -> ClusterView:
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise ValueError(f"not a list of members: {error!r}") from error
     if not members:
-        raise ValueError("a cluster without members")
+        raise ValueError("the member list is empty")
     return view
 
 
 def whom_to_ask(config: Config) -> tuple[str, ...]:
-    """Return the peer URLs of the other members that ``--initial-cluster`` names, to ask them before beginning."""
+    """Return the peer URLs of the other members in ``--initial-cluster``, to query before startup."""
     return tuple(sorted(url for name, urls in config.initial_members.items() if name != config.name for url in urls))
 
 
 def is_expected(config: Config, view: ClusterView) -> bool:
-    """Return whether a running cluster has a place for a member that joins.
+    """Return whether a running cluster lists this joining member.
 
-    Not yet is possible: whoever was asked may learn of the ``member add`` a moment later than who carried it out.
+    False may be temporary: the queried peer may apply the ``member add`` slightly later than the member that served it.
     """
     own = set(config.initial_members.get(config.name, ()))
     return any(set(member.peer_urls) == own for member in view.members)
 
 
 def found(config: Config, view: ClusterView | None, content: bytes = b"") -> Identity:
-    """Work out who a member without a log is.
+    """Determine the identity of a member without a log.
 
     Args:
-        config: its configuration.
-        view: what the first of the others that answered said; None if nobody did.
-        content: what identifies the data that a new cluster begins with; empty if it begins with none.
+        config: the member's configuration.
+        view: the first response from a peer, or None if none responded.
+        content: identifies a new cluster's initial data; empty if there is none.
 
     Raises:
-        ConfigError: the flags do not found a cluster, or do not fit the one that runs.
+        ConfigError: the bootstrap flags are invalid, or do not match the running cluster.
     """
     listed = f"initial cluster {config.initial_cluster}"
     own = config.initial_members.get(config.name)
@@ -154,7 +154,7 @@ def _check_advertised(config: Config, own: tuple[str, ...]) -> None:
 
 
 def _begin(config: Config, view: ClusterView | None, content: bytes) -> Identity:
-    """Found a new cluster together with the others that the flags name."""
+    """Bootstrap a new cluster with the members in ``--initial-cluster``."""
     token = config.initial_cluster_token
     founders = sorted(
         (Member(member_id_of(urls, token), tuple(sorted(urls)), name) for name, urls in config.initial_members.items()),
@@ -164,8 +164,8 @@ def _begin(config: Config, view: ClusterView | None, content: bytes) -> Identity
     member_id = next(member.member_id for member in founders if member.name == config.name)
     if content and view is not None and view.cluster_id != cluster_id:
         log.warning(
-            "a member of cluster %x runs at one of the addresses of --initial-cluster; it has other data than the "
-            "snapshot, and is kept out of this new cluster %x until it begins with the snapshot too",
+            "a member of cluster %x is running at an address in --initial-cluster; its data differs from the "
+            "snapshot, so it is excluded from the new cluster %x until it is also restored from the snapshot",
             view.cluster_id,
             cluster_id,
         )
@@ -173,18 +173,18 @@ def _begin(config: Config, view: ClusterView | None, content: bytes) -> Identity
     if view is not None:
         if view.cluster_id != cluster_id:
             raise ConfigError(
-                f"cluster ID mismatch: the members of --initial-cluster={config.initial_cluster} that run already "
-                f"belong to cluster {view.cluster_id:x}, these flags found cluster {cluster_id:x}; give all founding "
-                "members the same --initial-cluster and --initial-cluster-token, or join the running cluster with "
-                "'member add' and --initial-cluster-state=existing"
+                f"cluster ID mismatch: the running members of --initial-cluster={config.initial_cluster} "
+                f"belong to cluster {view.cluster_id:x}, but these flags bootstrap cluster {cluster_id:x}; "
+                "give all initial members the same --initial-cluster and --initial-cluster-token, or join "
+                "the running cluster with 'member add' and --initial-cluster-state=existing"
             )
         known = next((member for member in view.members if member.member_id == member_id), None)
         if known is not None and known.client_urls:
             raise ConfigError(_bootstrapped(config, member_id))
         if known is None:
             raise ConfigError(
-                f"member {member_id:x} has been removed from the running cluster {cluster_id:x}; to come back, add it "
-                "with 'member add' and start it with --initial-cluster-state=existing"
+                f"member {member_id:x} has been removed from the running cluster {cluster_id:x}; to rejoin, "
+                "add it with 'member add' and start it with --initial-cluster-state=existing"
             )
     return Identity(cluster_id, member_id, tuple(founders))
 
@@ -198,9 +198,9 @@ def _bootstrapped(config: Config, member_id: int) -> str:
 
 
 def _join(config: Config, view: ClusterView | None) -> Identity:
-    """Take the place in a running cluster that ``member add`` made."""
+    """Join a running cluster as the member created by ``member add``."""
     if view is None:
-        others = ", ".join(whom_to_ask(config)) or "none; --initial-cluster has to name the running members as well"
+        others = ", ".join(whom_to_ask(config)) or "none; --initial-cluster must also list the running members"
         raise ConfigError(
             f"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs "
             f"({others}); --initial-cluster-state=existing needs a running member"
@@ -219,16 +219,16 @@ def _join(config: Config, view: ClusterView | None) -> Identity:
 
 
 def check_place(config: Config, member_id: int, members: Sequence[Member], *, may_swap: bool = False) -> None:
-    """Refuse a member that was given the data directory of another one.
+    """Reject a member that was started with another member's data directory.
 
     Args:
-        config: its configuration.
-        member_id: whose directory it is.
-        members: the cluster's, as the directory knows them.
-        may_swap: whether a member that keeps its name may take another's address, as in a cluster with a token.
+        config: the member's configuration.
+        member_id: the id stored in the directory.
+        members: the membership stored in the directory.
+        may_swap: whether a member that keeps its name may take another's address, as in a cluster with join tokens.
 
     Raises:
-        ConfigError: the flags are another member's; two members with one id would break the cluster.
+        ConfigError: the flags belong to another member; two members with one id would break the cluster.
     """
     advertised = set(config.initial_advertise_peer_urls)
     own = next((member for member in members if member.member_id == member_id), None)
@@ -237,7 +237,8 @@ def check_place(config: Config, member_id: int, members: Sequence[Member], *, ma
     other = next((member for member in members if not advertised.isdisjoint(member.peer_urls)), None)
     if other is not None:
         raise ConfigError(
-            f"--data-dir={config.data_path} holds the data of member {member_id:x} ({own.name or 'not named yet'}, "
-            f"{','.join(own.peer_urls)}), but --initial-advertise-peer-urls={','.join(sorted(advertised))} is that of "
-            f"member {other.member_id:x} ({other.name or 'not named yet'}); start each member on its own directory"
+            f"--data-dir={config.data_path} holds the data of member {member_id:x} "
+            f"({own.name or 'not named yet'}, {','.join(own.peer_urls)}), but "
+            f"--initial-advertise-peer-urls={','.join(sorted(advertised))} belongs to member "
+            f"{other.member_id:x} ({other.name or 'not named yet'}); start each member on its own directory"
         )

@@ -1,17 +1,17 @@
-"""From a data directory to a member that can run: creating one, or reading it back after a stop or a crash.
+"""Creates a member's data directory, or recovers it after a shutdown or crash.
 
-Layout, below the data directory (0700)::
+Layout of the data directory (mode 0700)::
 
     member/lock            held by the process that uses the directory
     member/wal/*.wal       the write-ahead log (``--wal-dir`` puts it elsewhere)
-    member/wal/lock        held too: another node may have been given this log with a data directory of its own
+    member/wal/lock        also held: another node may be configured with this log and a different data directory
     member/snap/*.snap     the newest snapshots of the state
-    member/pair-*          empty, and in the log's directory too: the two belong together (``pairing``)
+    member/pair-*          an empty file, also in the log directory, that pairs the two (``wal_pairing``)
 
-Reading back: the newest snapshot whose marker is in the log and whose file verifies, then every record of the log in
-order. A later record of entries overwrites earlier ones from its first index on, as Raft does when leaders change. The
-log is read twice, so that it is never in memory as a whole: once to verify it and find out which entries count, and
-once more, from the snapshot on, to hand these out.
+Recovery loads the newest snapshot that has a marker in the log and passes verification, then the log records in order.
+A later record of entries overwrites earlier ones from its first index on, as in Raft after a leader change. The log is
+read twice, so that it is never fully in memory: once to verify it and find the valid entries, and again to stream the
+entries after the snapshot.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ log = logging.getLogger(__name__)
 FORMAT = 1
 
 UNKNOWN_SUFFIX = ".unknown"
-"""Of a snapshot that is kept for the operator, since it may be that of another log."""
+"""The suffix of a snapshot that may belong to another log, and is kept for the operator."""
 
 
 def encode_identity(identity: Identity) -> bytes:
-    """Return the log's metadata: whose it is."""
+    """Encode a member's identity as WAL metadata."""
     return orjson.dumps(
         {
             "format": FORMAT,
@@ -56,17 +56,17 @@ def encode_identity(identity: Identity) -> bytes:
 
 
 def decode_identity(metadata: bytes, directory: str) -> Identity:
-    """Read the log's metadata.
+    """Decode the WAL metadata.
 
     Raises:
-        DataDirError: it is of another format.
+        DataDirError: the format is invalid or unsupported.
     """
     try:
         fields = orjson.loads(metadata)
         if fields["format"] != FORMAT:
             raise DataDirError(
-                f"{directory}: the log is of format {fields['format']!r}, this version reads format {FORMAT}; "
-                "use the version that wrote it, or restore a snapshot into a new directory"
+                f"{directory}: the log has format {fields['format']!r}, but this version reads format "
+                f"{FORMAT}; use the version that wrote it, or restore a snapshot into a new directory"
             )
         founders = tuple(
             Member(int(member_id, 16), tuple(urls), name) for member_id, urls, name in fields.get("founders", ())
@@ -75,12 +75,14 @@ def decode_identity(metadata: bytes, directory: str) -> Identity:
         begins = None if snapshot is None else (int(snapshot[0]), int(snapshot[1]))
         return Identity(int(fields["cluster_id"], 16), int(fields["member_id"], 16), founders, begins)
     except (ValueError, KeyError, TypeError) as error:
-        raise DataDirError(f"{directory}: the log's metadata {metadata[:80]!r} is not a member's") from error
+        raise DataDirError(
+            f"{directory}: the log's metadata {metadata[:80]!r} is not a valid member identity"
+        ) from error
 
 
 @dataclass(slots=True)
 class DataDir:
-    """An open data directory and what was read from it."""
+    """An open data directory and its recovered contents."""
 
     lock: Lock
     wal: Wal
@@ -88,18 +90,18 @@ class DataDir:
     identity: Identity
     hard_state: HardState
     entries: Iterator[Entry]
-    """The entries after the snapshot, read on demand; to be consumed before the log is written."""
+    """The entries after the snapshot, read lazily. Consume them before writing to the log."""
     snapshot: SnapshotRef | None
     segment_positions: list[tuple[int, Position]]
     pairing: Pairing
     markers: set[tuple[int, int]]
-    """Index and term of the snapshots that the log knows."""
+    """The index and term of each snapshot recorded in the log."""
 
     def accept(self) -> None:
-        """Remove needless snapshots and pair the directory with its log, once nothing speaks against the start.
+        """Delete obsolete snapshots and pair the directory with its log, after all startup checks have passed.
 
         Raises:
-            StartupError: the disk refused.
+            StartupError: a disk operation failed.
         """
         snapshots = self.snapshotter.list()
         known = [info for info in snapshots if (info.index, info.term) in self.markers]
@@ -107,11 +109,11 @@ class DataDir:
             if not known and not self.pairing.is_certain:
                 for info in snapshots:
                     self.snapshotter.rename(info, UNKNOWN_SUFFIX)
-                    log.warning("set aside a snapshot that the log does not know as %s%s", info.name, UNKNOWN_SUFFIX)
+                    log.warning("renamed a snapshot that is not recorded in the log to %s%s", info.name, UNKNOWN_SUFFIX)
             self.pairing.confirm()
         except OSError as error:
             raise DataDirError(f"{self.wal.directory}: cannot be paired with its data directory: {error}") from error
-        # A snapshot without a marker never counted; left there, it would take the place of one that does.
+        # A snapshot without a marker was never committed. If kept, it would displace a committed one.
         self.snapshotter.prune(known[: limits.SNAPSHOTS_KEPT].__contains__)
 
 
@@ -125,7 +127,7 @@ class SnapshotRef:
 
 
 def has_log(fs: FileSystem, wal_path: Path) -> bool:
-    """Return whether a member has begun here before: then the log says who the member is."""
+    """Return whether a log exists, in which case it determines the member's identity."""
     return Wal.exists(fs, str(wal_path))
 
 
@@ -144,19 +146,19 @@ def open_data_dir(
     found: Callable[[Snapshotter], Identity],
     segment_bytes: int = limits.WAL_SEGMENT_BYTES,
 ) -> DataDir:
-    """Open a member's directory, or create it. :meth:`DataDir.accept` follows before anything is written.
+    """Open or create a member's data directory. Call :meth:`DataDir.accept` before writing to it.
 
     Args:
         fs: the file system.
         data_path: the data directory.
-        wal_path: the directory of the log.
-        found: works out who to create it for; called if there is none. It may save the snapshot to begin with, which
-            counts as soon as there is a log.
-        segment_bytes: the size of new segments of the log.
+        wal_path: the log directory.
+        found: returns a new member's identity; called only if there is no log. It may save an initial snapshot, which
+            is committed by the creation of the log.
+        segment_bytes: the size of new log segments.
 
     Raises:
-        ConfigError: what ``found`` raises.
-        DataDirError: it is locked, foreign, damaged, or not the log's; names the file and says what to do.
+        ConfigError: raised by ``found``.
+        DataDirError: the directory is locked, foreign, damaged or paired with another log; names the file and the fix.
     """
     member_path = data_path / "member"
     snap_path = member_path / "snap"
@@ -171,7 +173,7 @@ def open_data_dir(
         _refuse_foreign(fs, snap_path)
         pairing = Pairing(fs, data_path, wal_path)
         if not has_log(fs, wal_path):
-            pairing.check_without_log()  # before the lock, which makes files where a disk may have to be mounted
+            pairing.check_without_log()  # before locking, which would create files on an unmounted mount point
         lock = _with_log(fs, lock, str(wal_path))
         if not has_log(fs, wal_path):
             pairing.begin()
@@ -188,7 +190,7 @@ def open_data_dir(
 def _create_log(fs: FileSystem, wal_path: str, identity: Identity, options: WalOptions) -> None:
     with closing(Wal.create(fs, wal_path, encode_identity(identity), options)) as wal:
         if identity.snapshot is not None:
-            # The log's head says the same; these records are for 0.1.0, which does not look there.
+            # The log header has the same information. These records are for 0.1.0, which does not read it.
             state = HardState(identity.snapshot[1], 0, identity.snapshot[0])
             marker = log_records.encode_marker(*identity.snapshot)
             wal.write(
@@ -197,13 +199,13 @@ def _create_log(fs: FileSystem, wal_path: str, identity: Identity, options: WalO
 
 
 class _Locks:
-    """The lock of a data directory and that of its log, which another member may have been given by ``--wal-dir``."""
+    """The locks of a data directory and of its log, which ``--wal-dir`` may also assign to another member."""
 
     def __init__(self, *locks: Lock) -> None:
         self._locks = locks
 
     def release(self) -> None:
-        """Give both up."""
+        """Release both locks."""
         for lock in self._locks:
             lock.release()
 
@@ -217,7 +219,7 @@ def _with_log(fs: FileSystem, lock: Lock, wal_path: str) -> Lock:
 
 
 def _reason(error: OSError) -> str:
-    """Return what the system says, and of which file."""
+    """Format an OS error with its file name."""
     what = "is a file" if isinstance(error, FileExistsError) else (error.strerror or str(error)).lower()
     return f"{error.filename}: {what}" if error.filename else what
 
@@ -226,7 +228,7 @@ def _refuse_foreign(fs: FileSystem, snap_path: Path) -> None:
     if fs.is_dir(str(snap_path)) and "db" in fs.listdir(str(snap_path)):
         database = snap_path / "db"
         raise DataDirError(
-            f"{database}: this is the data directory of an etcd. To take its data over, stop that etcd, run 'kvctl "
+            f"{database}: this is an etcd data directory. To migrate its data, stop that etcd, run 'kvctl "
             f"snapshot restore {database} --skip-hash-check --data-dir NEW', and start with --data-dir=NEW"
         )
 
@@ -248,7 +250,7 @@ def _read_back(
 
 
 def _foreign(wal_path: str, error: log_records.RecordError) -> DataDirError:
-    return DataDirError(f"{wal_path}: {error}: it is foreign, or a newer version wrote it")
+    return DataDirError(f"{wal_path}: {error}: the log was written by another program or a newer version")
 
 
 def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, pairing: Pairing) -> DataDir:
@@ -286,8 +288,8 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
     last_index, last_term = floor, _ = (snapshot.index, snapshot.term) if snapshot else (0, 0)
     if (last := index.last_entry()) is not None and last.index > floor:
         last_index, last_term = last.index, last.term
-    # A batch that was cut off at the tail may have held the hard state of its last entries, or the entries of its hard
-    # state; nothing of it was acknowledged, so both are brought within what is there.
+    # A torn final batch may have lost the hard state of its entries, or the entries of its hard state. None of it was
+    # acknowledged, so reconcile the hard state with the entries that remain.
     hard_state = HardState(
         max(hard_state.term, last_term),
         hard_state.vote if hard_state.term >= last_term else 0,
@@ -298,11 +300,11 @@ def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, 
 
 
 class _EntryIndex:
-    """Which entries of a log count, and where they are. It holds no entries but those of the last record.
+    """Tracks which log entries are valid and where they are. Only the last record is kept in memory.
 
     Attributes:
-        first_index: the first index there is, or would be after a snapshot of another member; 0 if there can be none.
-        positions: the first entry's index and the position of each segment.
+        first_index: the first index in the log, or the index after a received snapshot; 0 if there is neither.
+        positions: the first entry index and the position of each segment.
     """
 
     def __init__(self, wal: Wal) -> None:
@@ -310,21 +312,21 @@ class _EntryIndex:
         self._last_index = 0
         self._last_payload = b""
         self._overwrites: list[tuple[Position, int]] = []
-        """The records that replace earlier entries, and from which index on; both ascending."""
+        """The position and first index of each record that overwrites earlier entries, both ascending."""
         self.first_index = 0
         self.positions: list[tuple[int, Position]] = []
 
     def restart_after(self, index: int, position: Position) -> None:
-        """Forget all entries: a snapshot that another member sent took their place."""
+        """Discard all entries, because a received snapshot replaced them."""
         self._last_index, self._last_payload, self._overwrites = index, b"", []
         self.first_index = index + 1
         self.positions = [(index + 1, position)]
 
     def add(self, record: Record) -> None:
-        """Take the next record of entries, which replaces earlier ones from its first index on.
+        """Add the next record of entries, which overwrites earlier ones from its first index on.
 
         Raises:
-            DataDirError: entries between it and the ones before are missing.
+            DataDirError: there is a gap before the record.
         """
         first, last = log_records.entries_span(record.payload)
         if not self.first_index or first < self.first_index:
@@ -345,11 +347,11 @@ class _EntryIndex:
         return log_records.decode_entries(self._last_payload)[-1] if self._last_payload else None
 
     def entries_after(self, index: int) -> Iterator[Entry]:
-        """Read the entries after ``index`` from the disk, one record at a time.
+        """Read the entries after ``index`` from disk, one record at a time.
 
         Raises:
-            DataDirError: a record is of another format.
-            StorageFailedError: the disk refused to read.
+            DataDirError: a record has an unsupported format.
+            StorageFailedError: a read failed.
         """
         if self._last_index <= index:
             return

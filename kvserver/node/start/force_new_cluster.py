@@ -1,9 +1,8 @@
-"""``--force-new-cluster``: one member of a cluster that lost its quorum for good becomes a cluster of its own.
+"""``--force-new-cluster``: turns one member of a cluster that permanently lost quorum into a single-member cluster.
 
-Its log is taken as it is, committed or not: what the lost members knew beyond it nobody can say, and an entry that was
-acknowledged may be known here as no more than received. Then follow the removals of all other members, as if they had
-been agreed on. The new entries have a higher term than any before, so that a log of the old cluster that turns up again
-is never taken for a continuation of this one.
+The whole log is kept, including uncommitted entries, because an acknowledged entry may not be marked as committed on
+this member. Anything that only the lost members had is unknown. Removals of all other members are then appended as
+committed entries. They use a new, higher term, so that a log of the old cluster is never mistaken for a continuation.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ from kvserver.storage import FileSystem
 log = logging.getLogger(__name__)
 
 FORCED = "forced"
-"""An empty file that says that the flag was obeyed, and has been given at every start since."""
+"""An empty marker file: the flag was applied, and has been set at every start since."""
 
 
 @contextmanager
 def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
-    """Yield the configuration to start with: in a cluster with tokens, without the flag if that was left standing.
+    """Yield the effective configuration. In a cluster with join tokens, the flag is ignored if it was left set.
 
-    Such a cluster grows again by itself. Forced again, the others would give up their newer data for this member's.
+    Such a cluster regrows automatically. Forcing it again would make the others discard their newer data.
     """
     folder = config.data_path / CLUSTER_FOLDER
     if not fs.is_dir(str(folder)):
@@ -53,14 +52,14 @@ def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
 
 
 def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
-    """Make the member the only one of its cluster, durably; do nothing if the member is alone already.
+    """Durably make this member the only one in its cluster. Does nothing if it already is.
 
     Args:
-        data_dir: its directory, read to the end.
-        initial: what the Raft core would start with.
+        data_dir: the member's data directory, fully read.
+        initial: the recovered initial state of the Raft core.
 
     Returns:
-        What it starts with instead.
+        The initial state to use instead.
 
     Raises:
         DataDirError: the member has not received the cluster's data yet.
@@ -68,7 +67,7 @@ def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     """
     member_id = data_dir.identity.member_id
     if data_dir.identity.founders and not initial.hard_state.term:
-        return initial  # it has not begun, and founds its cluster as the flags say
+        return initial  # never started: bootstrap from the flags as usual
     state = initial.snapshot.conf_state
     for entry in initial.entries:
         if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
@@ -100,7 +99,7 @@ def _changes_to_be_alone(member_id: int, state: ConfState, directory: str) -> li
         if member_id not in state.learners:
             raise DataDirError(
                 f"{directory}: member {member_id:x} has not received its cluster's data or was removed, so "
-                "--force-new-cluster has nothing to go on with; force it on another member"
+                "--force-new-cluster has no data to start from; use it on another member"
             )
         changes.append(promotion(member_id))
     others = sorted({*state.voters, *state.learners} - {member_id})

@@ -1,11 +1,11 @@
-"""A new cluster that begins with the data of a file: a snapshot of kvserver or of etcd, or the database of an etcd.
+"""Bootstraps a cluster from a file: a kvserver or etcd snapshot, or an etcd database.
 
-Each founding member makes its data directory from the same file, without a word between them: the state after the
-entries that add the founders, as ``etcdutl snapshot restore`` does. The cluster's id is made from the data too. So a
-member of the old cluster that comes back with its old data, or one that was given another file, is refused by the
-others; with the ids of etcd they would form one cluster whose members hold different data.
+Each initial member independently builds its data directory from the same file, with the state after the entries that
+add the initial members, as ``etcdutl snapshot restore`` does. The cluster id also depends on the data. So a member of
+the old cluster that returns with its old data, or a member restored from another file, is rejected by the others. With
+etcd's ids they would form one cluster with divergent data.
 
-Nothing counts before the log is made, which is the last step. Until then the directory has at most a snapshot more.
+Creating the log is the last step and commits the restore. Until then, the directory has at most one extra snapshot.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ PROGRESS_SECONDS = 2.0
 UNFINISHED_SUFFIX = ".restoring"
 
 ProgressCallback = Callable[[int, int], None]
-"""Is told how many bytes of how many are done."""
+"""Called with the bytes done and the total bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class InitialSnapshot:
-    """The file that a cluster begins with.
+    """The file from which a cluster is bootstrapped.
 
     Attributes:
-        path: where it is.
-        raise_by: revisions that the store is raised by; see ``interop.contents``. By default it is raised by one now,
-            and to the clock at its first start; see ``revision_bump``.
-        needs_digest: whether to refuse a file without a checksum at its end; without one, every value is checked.
-        progress: is told how far it is.
-        identity: who the member is, where the founders have agreed on that and on the file.
+        path: the file's path.
+        raise_by: the revision bump; see ``bbolt.contents``. By default the revision is bumped by one now, and to the
+            clock at the first start; see ``revision_bump``.
+        needs_digest: whether to reject a file without a trailing checksum. In such a file, every value is validated.
+        progress: the progress callback.
+        identity: the member's identity, if the initial members have already agreed on it and on the file.
     """
 
     path: str
@@ -70,16 +70,16 @@ class InitialSnapshot:
     identity: Identity | None = None
 
     def found(self, config: Config, view: ClusterView | None, snapshotter: Snapshotter) -> Identity:
-        """Save the file's data as the snapshot that this member begins with, and return who the member is.
+        """Save the file's data as this member's initial snapshot, and return the member's identity.
 
         Args:
             config: the member's configuration.
-            view: what another member said of the cluster, None if nobody answered.
-            snapshotter: the member's snapshots.
+            view: a peer's view of the cluster, or None if no peer responded.
+            snapshotter: the snapshot store.
 
         Raises:
-            ConfigError: the flags found no cluster.
-            DatabaseError: the file cannot be used; says what is wrong and where.
+            ConfigError: the bootstrap flags are invalid.
+            DatabaseError: the file is unusable; the message gives the problem and its location.
             StorageFailedError: the data directory cannot be written.
         """
         try:
@@ -102,55 +102,56 @@ class InitialSnapshot:
                 yield _header(contents, identity, index, is_bump_pending=self.raise_by is None).encode()
                 chunks = contents.store_chunks(thorough=not database.has_digest)
                 yield from counted(chunks, database.used_bytes, self.progress)
-                digest.result()  # nothing counts of a damaged file
+                digest.result()  # raises for a damaged file, before the snapshot is committed
 
             _save(snapshotter.create(index, FOUNDING_TERM, in_haste=True), state())
         log.info("restored %s at revision %d as cluster %x", self.path, contents.revision, identity.cluster_id)
         return replace(identity, founders=(), snapshot=(index, FOUNDING_TERM))
 
     def _digest(self) -> bytes:
-        """Check the file's checksum, on another thread than the one that takes the file apart."""
+        """Verify the file's checksum. Runs on a separate thread while the file is parsed."""
         with open(self.path, "rb", buffering=0) as file:
             return Database(file, self.path).digest()
 
     def _open(self, file: BinaryIO) -> Contents:
         if _is_locked(file):
             raise DatabaseError(
-                f"{self.path}: a running etcd writes to it: stop that etcd, or take a snapshot of it with "
-                "'kvctl snapshot save'"
+                f"{self.path}: in use by a running etcd: stop that etcd, or take a snapshot of it with 'kvctl "
+                "snapshot save'"
             )
         contents = Contents(file, self.path, 1 if self.raise_by is None else self.raise_by)
         if self.needs_digest and not contents.database.has_digest:
             raise DatabaseError(
-                f"{self.path}: snapshot missing hash: it was cut short, or it is not a snapshot but the database of a "
-                "stopped etcd, which 'kvctl snapshot restore --skip-hash-check' takes"
+                f"{self.path}: snapshot missing hash: the file is truncated, or is the database of a stopped "
+                "etcd, which needs 'kvctl snapshot restore --skip-hash-check'"
             )
         if not self.needs_digest:
             self._check_log(contents.surroundings)
         return contents
 
     def _check_log(self, state: Surroundings) -> None:
-        """Refuse the database in a data directory whose log has more writes: they may have been acknowledged."""
+        """Reject a database whose etcd log contains later writes, because they may have been acknowledged."""
         if Path(self.path).name != "db":
             return
         directory = Path(self.path).resolve().parent.parent / "wal"
         missing = first_missing_write(entries_after(directory, state.index), {lease[0] for lease in state.leases})
         if missing is not None:
             raise DatabaseError(
-                f"{self.path}: the database ends at entry {state.index}, the log beside it ({directory}) has a write "
-                f"at entry {missing}: etcd was not stopped cleanly, and writes would be missing; or it is etcd 3.4 or "
-                "older, and its last writes changed no key. Start that etcd again, and take a snapshot with 'kvctl "
-                "snapshot save', or put any key and stop it by SIGTERM. A copy of the file is taken as it is"
+                f"{self.path}: the database ends at entry {state.index}, but its log ({directory}) has a "
+                f"write at entry {missing}: etcd was not stopped cleanly, and writes would be missing; or it "
+                "is etcd 3.4 or older, and its last writes changed no key. Start that etcd again, and take a "
+                "snapshot with 'kvctl snapshot save', or put any key and stop it with SIGTERM. To skip this "
+                "check, restore a copy of the file"
             )
 
 
 def counted(chunks: Iterator[bytes], total: int, progress: ProgressCallback) -> Iterator[bytes]:
-    """Yield the chunks, and tell how far they are.
+    """Yield the chunks, reporting progress.
 
     Args:
-        chunks: what is made from a file.
-        total: the file's size, which is about theirs.
-        progress: is told.
+        chunks: the chunks converted from a file.
+        total: the file size, which approximates their total size.
+        progress: the progress callback.
     """
     done = 0
     for chunk in chunks:
@@ -160,7 +161,7 @@ def counted(chunks: Iterator[bytes], total: int, progress: ProgressCallback) -> 
 
 
 class ProgressLog:
-    """Writes into the log how far a start is, when it takes long."""
+    """Logs the progress of a slow restore."""
 
     def __init__(self, path: str, clock: Clock | None = None) -> None:
         self._path = path
@@ -168,25 +169,25 @@ class ProgressLog:
         self._next = self._clock.monotonic() + PROGRESS_SECONDS
 
     def __call__(self, done: int, total: int) -> None:
-        """Tell how many bytes of how many are done."""
+        """Report that ``done`` of ``total`` bytes are restored."""
         if self._clock.monotonic() >= self._next:
             self._next = self._clock.monotonic() + PROGRESS_SECONDS
             log.info("restoring %s: %d %%", self._path, 100 * done // max(1, total))
 
 
 def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> Identity:
-    """Make the data directory of a member that begins with a file, without starting the member.
+    """Restore a file into a new data directory, without starting the member.
 
-    It gets its name when it is whole: one that was interrupted would look like that of a new member without data.
+    The directory is renamed into place when complete, because a partial one would look like an empty new member.
 
     Args:
         fs: the file system.
-        config: the member's configuration; its data directory must not exist, or be empty.
-        snapshot: the file.
+        config: the member's configuration; its data directory must be missing or empty.
+        snapshot: the file to restore.
 
     Raises:
-        ConfigError: the flags found no cluster.
-        DataDirError: the file cannot be used, or the directory not be written; nothing is left behind.
+        ConfigError: the bootstrap flags are invalid.
+        DataDirError: the file is unusable or the directory cannot be written; nothing is left behind.
     """
     data_path, wal_path = config.data_path, config.wal_path
     unfinished = {data_path: data_path.with_name(data_path.name + UNFINISHED_SUFFIX)}
@@ -196,7 +197,7 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
     else:
         wal_part = unfinished[wal_path] = wal_path.with_name(wal_path.name + UNFINISHED_SUFFIX)
     if part.exists():
-        fs.lock(str(part / "member" / "lock")).release()  # it may be another restore's that is not done yet
+        fs.lock(str(part / "member" / "lock")).release()  # fails if another restore is still using it
     try:
         for path in unfinished.values():
             shutil.rmtree(path, ignore_errors=True)
@@ -205,7 +206,7 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         try:
             data_dir.accept()
             for path, made in reversed(unfinished.items()):
-                if sys.platform == "win32":  # it renames no directory with an open file, and replaces no empty one
+                if sys.platform == "win32":  # cannot rename a directory with open files, or replace an empty one
                     data_dir.lock.release()
                     if path.is_dir():
                         path.rmdir()
@@ -214,7 +215,7 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         finally:
             data_dir.lock.release()
     except OSError as error:
-        raise DataDirError(f"{data_path}: cannot be made: {error}") from error
+        raise DataDirError(f"{data_path}: cannot be created: {error}") from error
     finally:
         for path in unfinished.values():
             shutil.rmtree(path, ignore_errors=True)
@@ -222,9 +223,9 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
 
 
 def _is_locked(file: BinaryIO) -> bool:
-    """Return whether an etcd has the database open; if not, none can open it while the file is."""
+    """Return whether etcd has the database open. If not, lock it against etcd until the file is closed."""
     if sys.platform == "win32":
-        return False  # there is no flock to ask
+        return False  # flock is not available
     import fcntl
 
     try:
@@ -235,12 +236,12 @@ def _is_locked(file: BinaryIO) -> bool:
 
 
 def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pending: bool) -> StateHeader:
-    """Return everything of the new state but the history."""
+    """Return the header of the restored state: everything except the key-value history."""
     kept = contents.surroundings
     users = AuthStore(token_ttl_seconds=1.0)
     users.load(kept.users)
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
-    # Members of an older release can neither apply the bump nor clear a checkpoint, so they are kept out.
+    # Older releases can neither apply the bump nor clear a checkpoint, so exclude them.
     release = PEER_VERSION if is_bump_pending or any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
     return StateHeader(
         index=index,
@@ -256,7 +257,7 @@ def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pendi
 
 
 def _save(writer: SnapshotWriter, chunks: Iterator[bytes]) -> None:
-    """Write a snapshot; it is compressed and written on another thread while the next chunks are made."""
+    """Write a snapshot, compressing and writing on another thread while the next chunks are produced."""
     try:
         with ThreadPoolExecutor(1) as thread:
             writing: deque[Future[None]] = deque()

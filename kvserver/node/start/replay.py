@@ -1,7 +1,7 @@
-"""The log of a member that starts, applied to its state before the member takes part.
+"""Replays the log into the state machine at startup, before the member joins the Raft protocol.
 
-What the log says is committed needs no vote and no write, and nobody waits for its answers. Entries are streamed, and
-each compaction removes its history before the next entry is applied: a restart needs no more memory than running did.
+Committed entries need no votes, writes or responses. Entries are streamed, and each compaction finishes before the next
+entry is applied, so a restart needs no more memory than normal operation.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ def _is_put(entry: Entry) -> bool:
 def replay_committed(
     machine: StateMachine, entries: Iterator[Entry], hard_state: HardState, kept_entries: int, kept_bytes: int
 ) -> InitialState:
-    """Apply the committed entries, and return what the Raft core starts with.
+    """Apply the committed entries, and return the initial state of the Raft core.
 
     Args:
         machine: the state before the first entry.
-        entries: the log after that state; consumed to its end.
-        hard_state: says how far the log is committed.
-        kept_entries: at most this many applied entries stay in memory, for members that lag.
-        kept_bytes: and at most this much data.
+        entries: the log after that state; fully consumed.
+        hard_state: provides the commit index.
+        kept_entries: the maximum number of applied entries kept in memory for lagging members.
+        kept_bytes: the maximum total size of those entries.
 
     Raises:
-        DataDirError: an entry cannot be read, or is of a kind that this version does not know.
+        DataDirError: an entry cannot be read, or this version does not support its kind.
     """
     kept: deque[Entry] = deque()
     before = Entry(machine.applied_term, machine.applied_index, EntryType.NORMAL, b"")
@@ -73,12 +73,12 @@ def replay_committed(
 
 
 def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
-    """Apply committed entries, which follow the ones applied before.
+    """Apply committed entries that follow the applied index.
 
     Raises:
-        DataDirError: one is of a kind that this version does not know.
+        DataDirError: this version does not support an entry's kind.
     """
-    _finish_removals(machine)  # a snapshot may have been taken in the middle of one
+    _finish_removals(machine)  # the snapshot may have been taken during a compaction
     for are_puts, group in groupby(entries, _is_put):
         if are_puts and machine.takes_puts:
             _replay_puts(machine, group)
@@ -113,7 +113,7 @@ def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
 def _apply(machine: StateMachine, entry: Entry) -> None:
     result = machine.apply(entry, None)
     if isinstance(result, LongEntry):
-        with suppress(KvError):  # it has no effect, then as now
+        with suppress(KvError):  # the entry also failed when it was first applied
             run(result.steps)
     for change in machine.conf_changes:
         try:

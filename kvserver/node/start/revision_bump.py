@@ -1,9 +1,9 @@
-"""The last step of a restore: before anything is served, the revision jumps to the microseconds since 1970.
+"""The last step of a restore: before serving, the revision jumps to the Unix time in microseconds.
 
-A fixed bump repeats revisions, and so fencing tokens, when a second restore uses the same or an older backup. Nothing
-of the lost cluster is left to say how far it came, but no cluster writes a million revisions per second: the clock is
-ahead of all of them. Members restore the file independently and at different times, so they agree on one reading of
-the clock through the log. Each proposes its own, and the first entry counts.
+A fixed bump repeats revisions, and so fencing tokens, when a second restore uses the same or an older backup. The lost
+cluster's last revision is unknown, but no cluster writes a million revisions per second, so the clock is always ahead.
+Members restore the file independently and at different times, so they agree on one clock reading through the log: each
+proposes its own, and the first entry wins.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ async def bump_revision(engine: Engine, wall_clock: Callable[[], float] = time.t
 
 
 async def _propose(engine: Engine, revision: int) -> str:
-    """Propose the bump; return why it failed, if it did."""
+    """Propose the bump; return the error message, or an empty string on success."""
     if revision <= engine.machine.store.revision:
         revision = engine.machine.store.revision + limits.RESTORE_BUMP_REVISIONS
         log.warning(

@@ -204,7 +204,7 @@ def test_the_directory_of_genuine_etcd_is_refused_and_still_serves_etcd() -> Non
             reason = refused(second)
         finally:
             second.close()
-        assert "this is the data directory of an etcd" in reason
+        assert "this is an etcd data directory" in reason
         assert str(genuine.data_dir) in reason
         assert fingerprint(genuine.data_dir) == before
         genuine.start()

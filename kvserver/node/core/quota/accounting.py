@@ -1,10 +1,10 @@
-"""Space accounting: the members' budgets, the alarm that clears by itself, and how much of a budget the state uses.
+"""Space accounting: the members' budgets, the self-clearing alarm, and budget usage.
 
-A budget has two dimensions. The quota counts records and leases. The memory budget also counts what Python needs for
+A budget has two dimensions. The quota counts records and leases. The memory budget also counts Python's overhead for
 each key, version and lease, which is several times the size of a small record.
 
-:class:`SpaceState` is replicated. :func:`measure` is not: it depends on how far this member has got with removing
-compacted history, so it may inform proposals, but never how an entry is applied.
+:class:`SpaceState` is replicated. :func:`measure` is not: it depends on this member's progress in removing compacted
+history, so it may inform proposals, but never how an entry is applied.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvserver.mvcc import Store
 
 
 class Budget(NamedTuple):
-    """What the store may take: its quota, and its share of the process's memory (0 if that is unknown)."""
+    """The store's limits: its quota, and its share of the process's memory (0 if unknown)."""
 
     quota_bytes: int
     memory_bytes: int
@@ -37,7 +37,7 @@ def store_share(process_bytes: int) -> int:
 
 
 def smallest(budgets: Iterable[Budget]) -> Budget:
-    """Return what fits into all of the budgets; zeros if there is none.
+    """Return the minimum of the budgets in each dimension, or zeros if there are none.
 
     >>> smallest([Budget(100, 0), Budget(300, 50), Budget(200, 70)])
     Budget(quota_bytes=100, memory_bytes=50)
@@ -51,11 +51,11 @@ def smallest(budgets: Iterable[Budget]) -> Budget:
 
 @dataclass(slots=True)
 class SpaceState:
-    """The replicated state of the policy ``auto``.
+    """The replicated state of the ``auto`` space policy.
 
     Attributes:
-        budgets: what each member published, by member id.
-        alarm_member: the member that raised the self-clearing NOSPACE alarm; 0 while it is not raised.
+        budgets: the published budgets, by member id.
+        alarm_member: the member that raised the self-clearing NOSPACE alarm, or 0 if it is not raised.
     """
 
     budgets: dict[int, Budget] = field(default_factory=dict)
@@ -63,14 +63,14 @@ class SpaceState:
 
 
 class Usage(NamedTuple):
-    """Shares of one dimension of a budget: of the live data, and of the live data and the history together."""
+    """The fractions of one budget dimension used by live data, and by live data plus history."""
 
     live: float
     total: float
 
 
 def memory_of(store: Store, leases: int) -> tuple[int, int]:
-    """Estimate the resident bytes of the live data, and those of the history."""
+    """Estimate the resident bytes of the live data and of the history."""
     live = store.size_bytes - store.history_bytes + store.live_key_bytes
     live += len(store) * limits.MEMORY_KEY_BYTES + leases * limits.MEMORY_LEASE_BYTES
     history = store.history_bytes + store.history_key_bytes
@@ -79,7 +79,7 @@ def memory_of(store: Store, leases: int) -> tuple[int, int]:
 
 
 def measure(store: Store, leases: int, budget: Budget, more_bytes: int = 0, more_keys: int = 0) -> list[Usage]:
-    """Return the usage of each dimension of a budget, after so many more live bytes and keys."""
+    """Return the usage of each budget dimension, after adding ``more_bytes`` and ``more_keys`` of live data."""
     total = store.size_bytes + leases * limits.QUOTA_LEASE_BYTES + more_bytes
     usages = [Usage((total - store.history_bytes) / budget.quota_bytes, total / budget.quota_bytes)]
     if budget.memory_bytes:
@@ -90,7 +90,7 @@ def measure(store: Store, leases: int, budget: Budget, more_bytes: int = 0, more
 
 
 def is_under_pressure(usage: Usage) -> bool:
-    """Return whether history has to go: the budget is mostly used, and enough of it by history to be worth the work.
+    """Return whether to compact: the budget is mostly used, and history takes enough of it to be worth the work.
 
     >>> [is_under_pressure(Usage(*shares)) for shares in [(0.1, 0.69), (0.1, 0.71), (0.85, 0.86), (0.85, 0.91)]]
     [False, True, False, True]
@@ -99,9 +99,9 @@ def is_under_pressure(usage: Usage) -> bool:
 
 
 def excess(usage: Usage) -> float:
-    """Return the part of the history that has to go under pressure.
+    """Return the fraction of the history to compact under pressure.
 
-    Some always stays, however much live data there is: watchers that lag and paginated reads need it.
+    Some history is always kept, however much live data there is, for lagging watchers and paginated reads.
 
     >>> [round(excess(Usage(*shares)), 2) for shares in [(0.1, 0.5), (0.1, 0.9), (0.88, 0.92)]]
     [0.0, 0.5, 0.5]
@@ -112,5 +112,5 @@ def excess(usage: Usage) -> float:
 
 
 def _room(usage: Usage) -> float:
-    """Return what the live data leaves of the budget; never so little that every write would be compacted."""
+    """Return the fraction of the budget not used by live data, with a floor that avoids compacting on every write."""
     return max(1 - usage.live, 0.03)

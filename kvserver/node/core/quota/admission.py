@@ -1,6 +1,6 @@
 """Admission control: whether a write that may grow the store is proposed, has to wait, or is rejected.
 
-Under ``--space-policy=auto``, by the shares of the budget that the store would use after the write:
+Under ``--space-policy=auto``, the decision depends on the projected budget usage after the write:
 
 =============================  =====================================================================================
 live data is above the budget  rejected
@@ -11,7 +11,7 @@ otherwise                      proposed
 
 Under ``etcd`` a write is rejected if it exceeds the quota together with the history and the writes in flight.
 
-All of this happens before a write is proposed, so members may judge differently without diverging.
+Admission happens before a write is proposed, so members can decide differently without diverging.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from kvserver.node.core.quota.manager import SpaceManager
 from kvserver.node.core.transport import Done, Result
 
 _MEMORY_PER_BYTE_MAX = 50
-"""How many resident bytes one byte of a request can become: a grant of ten bytes makes a lease."""
+"""The worst-case resident bytes per request byte: a ten-byte grant creates a whole lease."""
 
 _STORED_PER_BYTE = 2
-"""What a byte in flight may become in the store: a record adds revisions, and memory holds its key twice."""
+"""The stored bytes per in-flight byte: a record adds revisions, and its key is held twice in memory."""
 
 
 @dataclass(slots=True)
@@ -38,12 +38,12 @@ class Write:
     """A write that may grow the store.
 
     Attributes:
-        size: the bytes of its request.
-        keys: how many keys it creates at most.
-        propose: proposes it, as a reserve write if the first argument says so.
-        done: the completion.
-        share: how much of the budget live data may use after it.
-        since: the tick at which it arrived.
+        size: the request size in bytes.
+        keys: the maximum number of keys that it creates.
+        propose: proposes the write, as a reserve write if the first argument is true.
+        done: the completion callback.
+        share: the fraction of the budget that live data may use after the write.
+        since: the arrival tick.
     """
 
     size: int
@@ -58,14 +58,14 @@ class Admission:
     """The admission control of one member.
 
     Args:
-        manager: knows the usage, compacts, and raises the alarm.
-        in_flight_bytes: returns the size of what is proposed and not applied yet.
+        manager: measures usage, compacts, and raises the alarm.
+        in_flight_bytes: returns the size of the writes that are proposed but not yet applied.
         timeout_ticks: how long a write may wait.
 
     Attributes:
-        credit_bytes: what may be written without asking :meth:`submit`; the caller subtracts each write. Hot: the one
-            test of a write while there is room (benchmark ``put``).
-        waiting: the writes that wait for room, in order of arrival.
+        credit_bytes: the bytes that may be written without calling :meth:`submit`; the caller subtracts each write.
+            Hot: the only check of a write while there is free space (benchmark ``put``).
+        waiting: the writes waiting for space, in arrival order.
     """
 
     def __init__(self, manager: SpaceManager, in_flight_bytes: Callable[[], int], timeout_ticks: int) -> None:
@@ -76,12 +76,12 @@ class Admission:
         self._retries: list[Write] = []
         self._waiting_bytes = 0
         self._in_flight_keys = 0
-        """Of the writes that were proposed here. A tiny key takes far more memory than its bytes in flight show."""
+        """The keys of this member's in-flight writes. A tiny key uses far more memory than its request size."""
         self.credit_bytes = 0
         self.waiting: deque[Write] = deque()
 
     def submit(self, write: Write) -> None:
-        """Propose a write, reject it, or keep it until there is room."""
+        """Propose a write, reject it, or queue it until there is space."""
         self.credit_bytes = 0
         write.since = self._ticks
         if len(self.waiting) + len(self._retries) >= limits.SPACE_WAITING_MAX:
@@ -95,7 +95,7 @@ class Admission:
                 self.waiting.append(write)
 
     def advance(self) -> None:
-        """Decide on the waiting writes, as far as that is possible now."""
+        """Propose or reject queued writes until one has to keep waiting."""
         while self.waiting:
             write = self.waiting.popleft()
             if not self._decide(write):
@@ -105,7 +105,7 @@ class Admission:
             self._waiting_bytes -= write.size
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance by one tick."""
         self._ticks += 1
         self.credit_bytes = 0  # other members write too
         self._waiting_bytes += sum(write.size for write in self._retries)
@@ -114,7 +114,7 @@ class Admission:
         self.advance()
 
     def fail(self, error: KvError) -> None:
-        """End all writes that wait."""
+        """Fail all queued writes."""
         writes = [*self._retries, *self.waiting]
         self._waiting_bytes -= sum(write.size for write in self.waiting)
         self._retries.clear()
@@ -156,7 +156,7 @@ class Admission:
         write.propose(is_reserve, ended)
 
     def _credit(self, room: float) -> int:
-        """Return the bytes that certainly fit into a share of the budget, with room to spare for the other members."""
+        """Return the bytes that safely fit in ``room``, a fraction of the budget, with headroom for other members."""
         quota, memory = self._manager.budget
         size = min(quota, memory // _MEMORY_PER_BYTE_MAX) if memory else quota
         return int(size * min(room / 8, 0.01))
@@ -166,7 +166,7 @@ class Admission:
 
         Args:
             write: the write.
-            may_fit: whether only other writes in flight made it one. They may not have grown the store after all.
+            may_fit: whether only other in-flight writes forced it into the reserve; they may not have used space.
             result: its result; a rejected write had no effect.
         """
         if not isinstance(result, errors.NoSpaceError):

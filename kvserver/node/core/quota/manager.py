@@ -1,10 +1,10 @@
-"""What a member proposes to keep the store within its budget (``--space-policy``).
+"""The proposals that keep the store within its budget (``--space-policy``).
 
-Under ``etcd`` a member raises NOSPACE when the store exceeds its quota, and the alarm stays until it is disarmed.
+Under ``etcd``, a member raises NOSPACE when the store exceeds its quota, and the alarm stays until it is disarmed.
 
-Under ``auto`` every member publishes its budget, and the smallest one counts. The leader compacts the oldest history
-when space is short. A member that rejects a write raises an alarm that only reports this, and the leader clears it
-when there is room again. Which writes are rejected is decided by ``admission`` and ``reserve``.
+Under ``auto``, every member publishes its budget, and the smallest applies. The leader compacts the oldest history when
+space runs low. A member that rejects a write raises an informational alarm, which the leader clears once there is space
+again. ``admission`` and ``reserve`` decide which writes are rejected.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ log = logging.getLogger(__name__)
 
 
 _STEP_MIN = 0.1
-"""The smallest part of the kept revisions that one compaction drops, so that few of them relieve the pressure."""
+"""The minimum fraction of retained revisions dropped per compaction, so that a few compactions relieve the pressure."""
 
 
 class SpaceManager:
     """The space policy of one member.
 
     Args:
-        machine: the state.
-        member_id: this member.
-        settings: the policy, the quota and the memory.
-        propose: proposes what any member may propose.
-        propose_duty: proposes what only the leader may propose.
+        machine: the replicated state.
+        member_id: this member's id.
+        settings: the policy, quota and memory budget.
+        propose: proposes an entry from any member.
+        propose_duty: proposes a leader-only entry.
 
     Attributes:
         is_auto: whether the policy is ``auto``.
-        rejections: writes that this member rejected for lack of space.
-        compactions: compactions that this member caused for lack of space.
+        rejections: the number of writes that this member rejected for lack of space.
+        compactions: the number of compactions that this member triggered for lack of space.
     """
 
     def __init__(
@@ -57,9 +57,9 @@ class SpaceManager:
         self.is_auto = settings.space_policy == "auto"
         self._own = Budget(settings.quota_bytes, accounting.store_share(settings.memory_bytes) if self.is_auto else 0)
         self._in_flight: set[bytes] = set()
-        """The kinds of which a proposal is in flight."""
+        """The entry kinds with a proposal in flight."""
         self._is_relieving = False
-        """Whether compaction under pressure has begun and not reached its goal."""
+        """Whether compaction under pressure has started and not yet reached its target."""
         self._rejections_seen = 0
         self._rejected_at = 0.0
         self.rejections = 0
@@ -69,12 +69,12 @@ class SpaceManager:
 
     @property
     def budget(self) -> Budget:
-        """The budget that counts: under ``auto`` the smallest of all members."""
+        """The effective budget: under ``auto``, the smallest of all members."""
         return accounting.smallest([self._own, *self._machine.space.budgets.values()]) if self.is_auto else self._own
 
     @property
     def has_reserve(self) -> bool:
-        """Whether the policy is ``auto``, and all members understand its entries."""
+        """Whether the policy is ``auto`` and all members support its entry kinds."""
         return self.is_auto and knows_format_4(self._machine.membership.cluster_version)
 
     @property
@@ -90,17 +90,17 @@ class SpaceManager:
 
     @property
     def can_shrink(self) -> bool:
-        """Whether waiting makes room: history is being removed, or there is some that may be compacted."""
+        """Whether waiting can free space: history is being removed, or can be compacted."""
         store = self._machine.store
         return self.is_removing or (self._compacts and store.revision > max(store.compact_revision, 1))
 
     def usages(self, more_bytes: int = 0, more_keys: int = 0) -> list[Usage]:
-        """Return the usage of the quota, and of the memory budget if there is one, after some more data."""
+        """Return the usage of the quota, and of the memory budget if there is one, after adding the given data."""
         leases = len(self._machine.lessor) if self.is_auto else 0
         return accounting.measure(self._machine.store, leases, self.budget, more_bytes, more_keys)
 
     def usage(self, more_bytes: int = 0, more_keys: int = 0) -> Usage:
-        """Return the highest usage; history counts as live data where nothing will drop it."""
+        """Return the highest usage of any dimension. History counts as live data if it will not be compacted."""
         usages = self.usages(more_bytes, more_keys)
         total = max(usage.total for usage in usages)
         return Usage(max(usage.live for usage in usages) if self._compacts or self.is_removing else total, total)
@@ -108,7 +108,7 @@ class SpaceManager:
     # -- proposals ------------------------------------------------------------------------------------------------
 
     def tick(self, *, leads: bool) -> None:
-        """Propose what is due. Only for a member that has caught up: an old state says nothing about today."""
+        """Make the proposals that are due. Call this only after the member has caught up, never on stale state."""
         self._publish_budget()
         if not self.is_auto and self.usage().live > 1 and not self.is_removing:
             self._raise_lasting_alarm(
@@ -130,13 +130,13 @@ class SpaceManager:
             self._raise_alarm()
 
     def relieve(self, *, urgent: bool) -> None:
-        """Compact the oldest history if space is short.
+        """Compact the oldest history if space is low.
 
-        How much a revision weighs is not known. So each compaction assumes that all weigh the same, and another one
-        follows if that was too little.
+        The size of each revision is unknown, so a compaction assumes that all are equal. Another one follows if it
+        freed too little.
 
         Args:
-            urgent: whether a write waits for room; then any member may propose it.
+            urgent: whether a write is waiting for space, in which case any member may propose the compaction.
         """
         if log_records.COMPACT in self._in_flight or self.is_removing or self._machine.corrupt:
             return
@@ -165,7 +165,7 @@ class SpaceManager:
             self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *self._own))
 
     def _update_alarm(self) -> None:
-        """As the leader, raise the alarm of a full store, and clear it once there is room and rejections have ended."""
+        """On the leader, raise the alarm if the store is full, and clear it once there is space and rejections stop."""
         machine = self._machine
         rejections = self.rejections + machine.reserve_rejections
         if not machine.space.alarm_member or rejections != self._rejections_seen:
@@ -184,7 +184,7 @@ class SpaceManager:
             self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(self._member_id))
 
     def _described(self) -> str:
-        """Return which limit is reached, for the log."""
+        """Describe the limit that was reached, for logging."""
         quota, *memory = (usage.live if self._compacts else usage.total for usage in self.usages())
         budget = self.budget
         if memory and memory[0] > quota:
@@ -204,7 +204,7 @@ class SpaceManager:
     def _propose_once(
         self, kind: bytes, raw: bytes, request: object = None, done: Done | None = None, *, is_duty: bool = False
     ) -> None:
-        """Propose an entry unless one of its kind is in flight. If it fails, a later tick finds it due again."""
+        """Propose an entry unless one of its kind is in flight. After a failure, a later tick retries it."""
         if kind in self._in_flight:
             return
 

@@ -1,14 +1,15 @@
-"""Which writes may use the reserve: the last part of the budget, which keeps applications alive on a full store.
+"""Decides which writes may use the reserve: the last part of the budget, which keeps applications alive on a full
+store.
 
-Admitted are:
+The reserve admits:
 
-- small keys on a lease that holds little (locks, registrations, claims), so not the messages of a topic; each may
-  bring a tiny permanent key along, as a claim does with its count of attempts;
+- small keys on a lease with little data (locks, registrations, claims, but not topic messages); each may be accompanied
+  by a tiny permanent key, such as a claim's attempt counter;
 - small updates of existing keys (offsets, a guarded status), and larger ones that do not grow the value;
-- txns that delete something, and add at most a little more than that (acknowledgements, trims, dead letters).
+- txns that delete something, and add at most a little more than they delete (acknowledgements, trims, dead letters).
 
-This is an apply rule. It reads only live keys, leases and published budgets, which are equal on all members, so a
-change to the rule or to its limits needs a new kind of log entry.
+This rule runs on apply. It reads only live keys, leases and published budgets, which are equal on all members. Any
+change to the rule or its limits therefore needs a new entry kind.
 """
 
 from __future__ import annotations
@@ -27,25 +28,25 @@ from kvserver.proto.conventions import exclusive_end
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 _KEY_OVERHEAD_BYTES = 200
-"""What a key counts for beside its bytes, so that many tiny keys are not free."""
+"""The overhead charged per key, so that many tiny keys are not free."""
 
 _COMPANION_VALUE_BYTES = 128
-"""The value of the permanent key that may come with a leased one."""
+"""The value size allowed for the permanent key that may accompany a leased key."""
 
 
 def check_slices(
     store: Store, lessor: Lessor, budget: Budget, operations: Iterable[Operation]
 ) -> Generator[None, None, None]:
-    """Check that the operations of a write may use the reserve, a slice a step.
+    """Check that a write's operations may use the reserve, one slice per step.
 
     Args:
-        store: as it is before the write; nothing may be written between the steps.
+        store: the store before the write; it must not change between steps.
         lessor: the leases.
-        budget: the smallest published one.
-        operations: those that the write would run.
+        budget: the smallest published budget.
+        operations: the operations that the write would run.
 
     Raises:
-        NoSpaceError: they may not.
+        NoSpaceError: the write may not use the reserve.
     """
     allowance = _lease_allowance(budget)
     attached: Counter[int] = Counter()
@@ -78,13 +79,13 @@ def check_slices(
 
 
 def _lease_allowance(budget: Budget) -> int:
-    """Return how much one lease may hold for its keys to be admitted: a sixteenth of the reserve, within bounds."""
+    """Return the bytes that one lease may hold and still be admitted: a sixteenth of the reserve, clamped."""
     share = min(filter(None, budget), default=0) // 160
     return min(max(share, limits.RESERVE_LEASE_BYTES_MIN), limits.RESERVE_LEASE_BYTES_MAX)
 
 
 def _frees(store: Store, deletes: list[DeleteRangeRequest], wanted_bytes: int) -> Generator[None, None, bool]:
-    """Return whether the deletes remove at least one key, and at least so many bytes."""
+    """Return whether the deletes remove at least one key and at least ``wanted_bytes``."""
     seen: set[bytes] = set()
     for request in deletes:
         end = exclusive_end(request.key, request.range_end)
