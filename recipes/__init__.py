@@ -1,7 +1,7 @@
 """Coordination recipes for Python programs: sessions, locks, elections, service discovery, topics, live configuration.
 
-They run on any etcd v3 cluster: a kvserver node or genuine etcd. Everything an application needs is exported here; each
-recipe has a module of its own, loaded when it is first used. ::
+The recipes run on any etcd v3 cluster, either kvserver or etcd itself. This package exports the whole public API, and
+each recipe's module is imported on first use. ::
 
     from recipes import Client, Lock, Put
 

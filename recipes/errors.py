@@ -1,11 +1,11 @@
-"""The error tree of the recipes: everything they raise on purpose is a :class:`RecipeError`.
+"""The exception hierarchy of the recipes, rooted at :class:`RecipeError`.
 
-Two branches. :class:`ClientError` is what a call to the servers ended with; it keeps the gRPC code and the server's own
-text. The others are facts about a recipe: a session that is gone, a lock that is not held, a configuration that was
-refused. A message says what happened and what the caller can do.
+There are two branches. :class:`ClientError` is a failed request; it carries the gRPC status code and the server's
+message. The other exceptions describe a recipe's state, such as a lost session, a lock that is not held or a rejected
+configuration. Messages say what happened and what the caller can do.
 
-Mistakes in the program (a wrong argument, an object used twice) are ``ValueError``, ``TypeError`` and ``RuntimeError``
-as everywhere in Python, not part of this tree.
+Programming errors, such as an invalid argument or reusing a single-use object, raise the built-in ``ValueError``,
+``TypeError`` and ``RuntimeError``.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from __future__ import annotations
 from kvserver.errors import SEE_TROUBLESHOOTING, Code, ProtocolError
 
 COMPACTED_TEXT = "etcdserver: mvcc: required revision has been compacted"
-"""The server's text for a read or a watch below the compacted revision."""
+"""The server's message for a read or watch below the compact revision."""
 
 LEASE_NOT_FOUND_TEXT = "etcdserver: requested lease not found"
-"""The server's text for a lease that expired, was revoked or never existed."""
+"""The server's message for a lease that expired, was revoked or never existed."""
 
 NO_SPACE_TEXT = "etcdserver: mvcc: database space exceeded"
-"""The server's text for a write beyond its quota. The first such write is carried out all the same."""
+"""The server's message for a write that exceeds the space quota. The first such write is still applied."""
 
 
 class RecipeError(Exception):
-    """Base of everything that the recipes raise on purpose."""
+    """Base class of all exceptions defined by the recipes."""
 
 
 class ClientError(RecipeError):
-    """A call to the servers failed.
+    """A request to the cluster failed.
 
     Attributes:
-        code: The gRPC status code, a :class:`kvserver.errors.Code` where the number is a known one.
-        message: The server's text, or the client's when no server answered.
+        code: The gRPC status code, as a :class:`kvserver.errors.Code` if the number is known.
+        message: The server's message, or the client's if no server responded.
     """
 
     def __init__(self, code: int, message: str) -> None:
@@ -41,7 +41,7 @@ class ClientError(RecipeError):
             self.code = code
         self.message = message
         super().__init__(message)
-        self.add_note(SEE_TROUBLESHOOTING)  # tracebacks show it; the text stays as programs know it
+        self.add_note(SEE_TROUBLESHOOTING)  # shown in tracebacks, without changing the message
 
     def __str__(self) -> str:
         name = self.code.name if isinstance(self.code, Code) else str(self.code)
@@ -52,9 +52,9 @@ class ClientError(RecipeError):
 
 
 class UnavailableError(ClientError):
-    """No server could be reached, or the one reached cannot serve now; the request surely had no effect.
+    """No server was reachable, or the server cannot serve requests now. The request had no effect.
 
-    Trying again later is safe.
+    It is safe to retry.
     """
 
     def __init__(self, message: str, code: int = Code.UNAVAILABLE) -> None:
@@ -65,7 +65,7 @@ class UnavailableError(ClientError):
 
 
 class DeadlineExceededError(ClientError, TimeoutError):
-    """The deadline of a call passed; the request read only, or surely had no effect."""
+    """The request's deadline expired. The request was read-only, or is known to have had no effect."""
 
     def __init__(self, message: str) -> None:
         super().__init__(Code.DEADLINE_EXCEEDED, message)
@@ -75,14 +75,14 @@ class DeadlineExceededError(ClientError, TimeoutError):
 
 
 class OutcomeUnknownError(ClientError):
-    """A write was sent, and its answer was lost: it may have happened, may happen yet, or not at all.
+    """A write was sent but its response was lost. It may have been applied, may still be applied, or may never be.
 
-    The client never repeats such a write by itself. Read the key to find out, or write in a way that recognises its own
-    earlier attempt (compare a create or mod revision in a txn).
+    The client never retries such a write automatically. Read the key to find out, or make the write idempotent by
+    comparing a create or mod revision in a txn.
 
     Attributes:
-        id: What was to be written, where a recipe can repeat it without doing it twice: give it to the same method as
-            ``id=``. Empty elsewhere.
+        id: The idempotency key, if the recipe supports one. Pass it to the same method as ``id=`` to retry without
+            creating a duplicate. Otherwise empty.
     """
 
     def __init__(self, code: int, message: str, *, id: str = "") -> None:
@@ -94,12 +94,12 @@ class OutcomeUnknownError(ClientError):
 
 
 class CompactedError(ClientError):
-    """The revision asked for has been compacted away.
+    """The requested revision has been compacted.
 
-    A watch that raises this missed events it can never get: read the current state and watch from there.
+    A watch that raises this has permanently missed events: read the current state and watch from its revision.
 
     Attributes:
-        compact_revision: The oldest revision that can still be read, 0 when the server did not say.
+        compact_revision: The oldest readable revision, or 0 if the server did not report it.
     """
 
     def __init__(self, message: str = COMPACTED_TEXT, *, compact_revision: int = 0) -> None:
@@ -111,14 +111,14 @@ class CompactedError(ClientError):
 
 
 class StoreReplacedError(CompactedError):
-    """The servers have another store than before: it was wiped, or restored from a backup.
+    """The cluster's store was replaced: it was wiped, or restored from a backup.
 
-    Revisions that were read before mean nothing there. After a watch has raised this, read the current state and watch
-    from there, as after any :class:`CompactedError`.
+    Revisions read earlier are no longer valid. If a watch raises this, read the current state and watch from its
+    revision, as after any :class:`CompactedError`.
     """
 
     def __init__(
-        self, message: str = "the servers have another store than before: read the current state and watch from there"
+        self, message: str = "the cluster's store was replaced: read the current state and watch from there"
     ) -> None:
         super().__init__(message)
 
@@ -134,38 +134,38 @@ class LeaseNotFoundError(ClientError):
 
 
 class SessionLostError(RecipeError):
-    """The session is gone, and with it every key it kept: a lock is no longer held, a leader no longer leads."""
+    """The session ended and all its keys are gone, including its locks and leaderships."""
 
 
 class ForkedError(RecipeError):
-    """Something was used in a forked child that its parent had opened: the child has to open its own."""
+    """A forked child used an object that its parent opened. The child must open its own."""
 
 
 class NotHeldError(RecipeError):
-    """Something was to be released or used that is not held (any more)."""
+    """The lock or other resource being released or used is not held."""
 
 
 class AcquireTimeoutError(RecipeError, TimeoutError):
-    """The time allowed for acquiring or campaigning passed; nothing is left behind."""
+    """Acquiring or campaigning timed out. No key is left behind."""
 
 
 class AcquireUnavailableError(AcquireTimeoutError, UnavailableError):
-    """The time allowed for acquiring passed while the servers did not respond: an outage, not contention.
+    """Acquiring timed out because the cluster did not respond: an outage, not contention.
 
-    A web handler responds 503 to this, and 409 to any other :class:`AcquireTimeoutError`.
+    A web handler should map this to 503, and any other :class:`AcquireTimeoutError` to 409.
     """
 
 
 class WaitTimeoutError(RecipeError, TimeoutError):
-    """What was waited for did not come in the time allowed. Nothing is lost by it: one may wait again."""
+    """A wait timed out. Nothing is lost, and it is safe to wait again."""
 
 
 class SizeConflictError(RecipeError):
-    """Others use the same name with another number of permits or participants; all must agree on it."""
+    """The name is already in use with a different number of permits or participants. All clients must agree."""
 
 
 class InUseError(RecipeError):
-    """Something was not deleted because its consumers are running: stop them, or pass ``force=True``."""
+    """A delete was rejected because consumers are running. Stop them, or pass ``force=True``."""
 
 
 class QueueFullError(RecipeError):
@@ -173,7 +173,7 @@ class QueueFullError(RecipeError):
 
 
 class UnfinishedError(RecipeError):
-    """Work that is to happen once was begun by a process that did not finish it; somebody has to decide what now."""
+    """A process started a run-once action and did not finish it. The application must decide how to proceed."""
 
 
 class NoResultError(RecipeError):
@@ -181,11 +181,11 @@ class NoResultError(RecipeError):
 
 
 class JobFailedError(NoResultError):
-    """A job has failed for good, and is a dead letter.
+    """A job failed permanently and was dead-lettered.
 
     Attributes:
-        error: What went wrong at its last try.
-        tries: How often it was begun.
+        error: The error of the last attempt.
+        tries: The number of attempts.
     """
 
     def __init__(self, message: str, *, error: str = "", tries: int = 0) -> None:
@@ -195,19 +195,19 @@ class JobFailedError(NoResultError):
 
 
 class NotLeaderError(RecipeError):
-    """An operation for leaders only, by a candidate that is not, or no longer, the leader."""
+    """A leader-only operation was called by a candidate that is not the leader."""
 
 
 class NoInstanceError(RecipeError):
-    """A discovery view has no instance to offer."""
+    """Service discovery has no available instance."""
 
 
 class ConfigInvalidError(RecipeError):
-    """A configuration does not parse or does not fit its model; the last good one stays in force.
+    """A configuration failed to parse or validate. The last valid configuration stays active.
 
     Attributes:
-        reason: What is wrong, with the field's place where it is known.
-        mod_revision: The revision that brought the refused configuration, 0 when it was never stored.
+        reason: The error, with the field's path if known.
+        mod_revision: The revision of the rejected configuration, or 0 if it was never stored.
     """
 
     def __init__(self, message: str, *, reason: str = "", mod_revision: int = 0) -> None:
@@ -217,16 +217,16 @@ class ConfigInvalidError(RecipeError):
 
 
 class ConfigConflictError(RecipeError):
-    """Somebody else changed the configuration since it was read; read it again and redo the change."""
+    """Another client changed the configuration after it was read. Read it again and reapply the change."""
 
 
 _CODES = {error.message: error.code for error in reversed(ProtocolError.TABLE)}
 
 
 def protocol_code(code: int, message: str) -> int:
-    """Return the code of an error of the protocol, where it got lost on the way.
+    """Recover the status code of a protocol error from its message.
 
-    ``etcd grpc-proxy`` passes the text of a server's error on, with the code UNKNOWN.
+    ``etcd grpc-proxy`` forwards a server's error message with the code UNKNOWN.
 
     >>> protocol_code(Code.UNKNOWN, COMPACTED_TEXT)
     <Code.OUT_OF_RANGE: 11>
@@ -235,7 +235,7 @@ def protocol_code(code: int, message: str) -> int:
 
 
 def client_error(code: int, message: str) -> ClientError:
-    """Return the most specific error for a status that surely left nothing behind."""
+    """Return the most specific exception for the status of a request that had no effect."""
     if code == Code.UNAVAILABLE:
         return UnavailableError(message)
     if code == Code.DEADLINE_EXCEEDED:
@@ -268,10 +268,10 @@ def is_transient(error: BaseException) -> bool:
 
 
 def may_pass(error: ClientError) -> bool:
-    """Return :func:`is_transient` of an error; this is its name in earlier releases."""
+    """Alias of :func:`is_transient`, kept for compatibility."""
     return is_transient(error)
 
 
 def may_have_written(error: RecipeError) -> bool:
-    """Return whether a write that ended so may have been carried out: the one that filled the store was, too."""
+    """Return whether a failed write may have been applied. The write that exceeds the space quota is applied too."""
     return isinstance(error, OutcomeUnknownError) or (isinstance(error, ClientError) and error.message == NO_SPACE_TEXT)

@@ -1,1 +1,1 @@
-"""What the client and the recipes both stand on. Nothing here needs a client, and nothing is for users."""
+"""Internal helpers shared by the client and the recipes. Nothing here depends on a client."""

@@ -1,7 +1,7 @@
-"""Checks of arguments: a wrong one is refused where it is given, with its name and what to give instead.
+"""Argument validation: errors are raised at the call site and name the argument and the expected value.
 
-Also what two arguments mean everywhere: ``timeout=``, seconds above 0, for ever when None, with a sentence for when
-they have passed; and ``owner=``, who this process is, written into keys for people who look at them.
+Also implements two common arguments: ``timeout=`` (positive seconds, or None for no limit) and ``owner=`` (this
+process's identity, stored in keys for operators).
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from recipes.errors import AcquireTimeoutError, WaitTimeoutError
 C = TypeVar("C")
 
 UNIQUE_BYTES = 4
-"""Random bytes that tell apart what one process makes."""
+"""Random bytes that make owner names unique within a process."""
 
 
 def whole_number(name: str, value: int, *, least: int = 1, most: int | None = None) -> int:
-    """Return ``value`` if it is a whole number from ``least`` to ``most``.
+    """Validate and return an integer from ``least`` to ``most``.
 
     Raises:
-        TypeError: it is no whole number.
-        ValueError: it is too small or too large.
+        TypeError: the value is not an integer.
+        ValueError: the value is out of range.
 
     >>> whole_number("shards", 8)
     8
     >>> whole_number("shards", 0)
     Traceback (most recent call last):
-    ValueError: shards=0: give a whole number from 1 on
+    ValueError: shards=0: expected an integer of at least 1
     """
-    expected = f"give a whole number from {least} " + ("on" if most is None else f"to {most}")
+    expected = "expected an integer " + (f"of at least {least}" if most is None else f"from {least} to {most}")
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r}: {expected}")
     if value < least or (most is not None and value > most):
@@ -46,26 +46,24 @@ def whole_number(name: str, value: int, *, least: int = 1, most: int | None = No
 
 
 def number(name: str, value: float, *, zero: bool = False, most: float | None = None, unit: str = "") -> float:
-    """Return ``value`` if it is a finite number above 0 (with ``zero`` also 0), and at most ``most``.
+    """Validate and return a finite, positive number.
 
     Args:
-        name: The argument's name.
-        value: What was given.
-        zero: Whether 0 will do.
-        most: The largest that will do.
-        unit: What it counts, for the message.
+        zero: Also accept 0.
+        most: The inclusive upper bound.
+        unit: The unit, for the error message.
 
     Raises:
-        TypeError: it is no number.
-        ValueError: it is out of range.
+        TypeError: the value is not a number.
+        ValueError: the value is out of range.
 
     >>> number("interval", 0.5, unit="seconds")
     0.5
     >>> number("interval", -1, unit="seconds", zero=True)
     Traceback (most recent call last):
-    ValueError: interval=-1: give seconds, 0 or more
+    ValueError: interval=-1: expected seconds, 0 or more
     """
-    expected = f"give {unit or 'a number'}" + (", 0 or more" if zero else " above 0")
+    expected = f"expected {unit or 'a number'}" + (", 0 or more" if zero else " above 0")
     if most is not None:
         expected += f", at most {most:g}"
     if not isinstance(value, int | float) or isinstance(value, bool):
@@ -84,7 +82,7 @@ def in_seconds(value: None) -> None: ...
 
 
 def in_seconds(value: float | timedelta | None) -> float | None:
-    """Return a ``timedelta`` as seconds, and anything else as it is, unchecked."""
+    """Convert a ``timedelta`` to seconds; return other values unchanged and unvalidated."""
     return value.total_seconds() if isinstance(value, timedelta) else value
 
 
@@ -98,79 +96,79 @@ def duration(name: str, value: float | timedelta, *, zero: bool = False, most: f
 
 
 def whole_seconds(name: str, value: int | timedelta, *, least: int = 1, most: int | None = None) -> int:
-    """Return whole seconds or a ``timedelta`` as seconds, checked as by :func:`whole_number`.
+    """Return an integer or a ``timedelta`` as whole seconds, validated by :func:`whole_number`.
 
     >>> whole_seconds("ttl", timedelta(milliseconds=2500))
     Traceback (most recent call last):
-    ValueError: ttl=2.5 s: give whole seconds
+    ValueError: ttl=2.5 s: expected whole seconds
     """
     if isinstance(value, timedelta):
         if value.microseconds:
-            raise ValueError(f"{name}={value.total_seconds()} s: give whole seconds")
+            raise ValueError(f"{name}={value.total_seconds()} s: expected whole seconds")
         value = int(value.total_seconds())
     return whole_number(name, value, least=least, most=most)
 
 
 def plain_name(what: str, name: str) -> str:
-    """Return ``name`` if it can be one part of a key: text, not empty, without slashes.
+    """Validate and return a key segment: a non-empty string without slashes.
 
-    Names without slashes never lie below one another, so "mail" and "mail/urgent" cannot be mixed up.
+    Such names cannot nest, so the keys of "mail" never overlap those of "mail/urgent".
 
     Raises:
-        TypeError: it is no text.
-        ValueError: it is empty or has a slash.
+        TypeError: the name is not a string.
+        ValueError: the name is empty or contains a slash.
 
     >>> plain_name("queue", "mail/urgent")
     Traceback (most recent call last):
-    ValueError: queue name 'mail/urgent': give a name without slashes
+    ValueError: queue name 'mail/urgent': expected a name without slashes
     """
     if not isinstance(name, str):
-        raise TypeError(f"{what} name {name!r}: give text")
+        raise TypeError(f"{what} name {name!r}: expected a string")
     if not name or "/" in name:
-        raise ValueError(f"{what} name {name!r}: give a name without slashes")
+        raise ValueError(f"{what} name {name!r}: expected a name without slashes")
     return name
 
 
 def check_client(client: C) -> C:
-    """Return the client if it is one.
+    """Validate and return an asynchronous client.
 
     Raises:
-        TypeError: it is something else, such as a name.
+        TypeError: the argument is something else, such as a name.
 
     >>> check_client("jobs/nightly")
     Traceback (most recent call last):
-    TypeError: client='jobs/nightly': give the client first, then the name: Lock(kv, "name")
+    TypeError: client='jobs/nightly': pass the client first, then the name: Lock(kv, "name")
     """
     if isinstance(getattr(client, "namespace", None), bytes) and hasattr(client, "_core"):
         return client
     if hasattr(client, "_inner"):
-        raise TypeError(f"client={client!r}: this one blocks: take the recipe from recipes.sync too")
-    raise TypeError(f'client={client!r}: give the client first, then the name: Lock(kv, "name")')
+        raise TypeError(f"client={client!r} is a blocking client: import the recipe from recipes.sync too")
+    raise TypeError(f'client={client!r}: pass the client first, then the name: Lock(kv, "name")')
 
 
 def check_timeout(timeout: float | timedelta | None) -> float | None:
-    """Return a number of seconds to wait if it is one.
+    """Validate an optional timeout and return it in seconds.
 
     Raises:
-        TypeError: it is no number.
-        ValueError: it is not above 0.
+        TypeError: the timeout is not a number.
+        ValueError: the timeout is not positive.
 
     >>> check_timeout(0)
     Traceback (most recent call last):
-    ValueError: timeout=0: give seconds above 0
+    ValueError: timeout=0: expected seconds above 0
     """
     return None if timeout is None else duration("timeout", timeout)
 
 
 class TimeLimit:
-    """Limits the body's time: ``async with TimeLimit(timeout, lambda time: f"nothing came in {time}"):``.
+    """A timeout with a custom error: ``async with TimeLimit(timeout, lambda time: f"no event in {time}"):``.
 
-    Timeouts that the body itself raises, such as the deadline of a call, pass through.
+    Timeouts raised by the body itself, such as a request deadline, propagate unchanged.
 
     Args:
-        timeout: Seconds; no limit when None.
-        sentence: Given the time as text, returns what to say when it has passed.
-        error: What to raise then.
+        timeout: Seconds, or None for no limit.
+        sentence: Builds the error message from the formatted timeout.
+        error: The exception class to raise.
     """
 
     __slots__ = ("_error", "_limit", "_sentence", "_timeout")
@@ -194,12 +192,12 @@ class TimeLimit:
     ) -> None:
         try:
             await self._limit.__aexit__(kind, error, traceback)
-        except TimeoutError:  # only its own: the body's errors are not raised here
+        except TimeoutError:  # only this timeout: the body's errors are not raised here
             raise self._error(self._sentence(f"{self._timeout:g} s")) from None
 
 
 def author() -> str:
-    """Return who runs this process: ``user@host``."""
+    """Return the user running this process, as ``user@host``."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError, ImportError):  # a container without a passwd file, Windows without USERNAME
@@ -208,10 +206,10 @@ def author() -> str:
 
 
 def default_owner() -> str:
-    """Return who this process is: ``host:pid``."""
+    """Return this process's identity, as ``host:pid``."""
     return f"{socket.gethostname()}:{os.getpid()}"
 
 
 def unique_owner(owner: str | None = None) -> str:
-    """Return a name that nobody else has, which begins with ``owner``, by default :func:`default_owner`."""
+    """Return a unique name that starts with ``owner``, which defaults to :func:`default_owner`."""
     return f"{default_owner() if owner is None else owner}-{os.urandom(UNIQUE_BYTES).hex()}"

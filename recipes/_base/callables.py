@@ -1,9 +1,9 @@
-"""Calling the application's functions, of whichever kind they are and however they end.
+"""Calling user-supplied functions, sync or async, and handling their failures.
 
-A function does work (:func:`perform`, :class:`Handler`), is told something (:func:`tell`) or answers a question
-(:func:`ask`). Its kind shows for sure only in what it returns, since a lambda may return a coroutine. So what can be
-seen beforehand is refused where the function is given (:func:`check_function`, :func:`check_plain`), and the rest is
-settled at the call. A function whose body has not run never counts as having returned.
+There are three roles: handlers (:func:`perform`, :class:`Handler`), listeners (:func:`call_listener`) and inline
+callbacks such as predicates (:func:`call_inline`). Only the return value shows for certain whether a function is async,
+since a lambda may return a coroutine. So :func:`check_function` and :func:`check_plain` reject what they can up front,
+and the rest is checked on each call. A function whose body never ran is never treated as successful.
 """
 
 from __future__ import annotations
@@ -28,53 +28,54 @@ F = TypeVar("F", bound=Callable[..., object])
 T = TypeVar("T")
 
 UNWIND_SECONDS = 1.0
-"""How long a cancelled handler with a time limit is waited for: enough for a ``finally``, but that may hang as well."""
+"""Grace period for a cancelled handler with a timeout: enough for a ``finally``, but bounded in case that hangs too."""
 
-ABANDONED = "the handler is not waited for"
-"""The message of a cancellation after which work on a thread is left to itself."""
+ABANDONED = "the handler was abandoned"
+"""Cancellation message: do not wait for a handler that runs on a thread."""
 
 DRAINED = "the drain period has ended"
-"""The message of a cancellation after which work on a thread is waited for, and its outcome still counts."""
+"""Cancellation message: wait for a handler that runs on a thread, and use its outcome."""
 
 called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
-"""What has called the application's function that runs now, so that it does not wait for that function when the
-function closes it. Work on a thread inherits it."""
+"""The object that called the running user function. If the function closes that object, the object must not wait for
+the function. Handler threads inherit the value.
+"""
 
-_YIELDS = "yields, so a call does not run it: give a function that returns"
+_YIELDS = "is a generator function, so calling it does not run it: pass a function that returns"
 
 _unattended: set[asyncio.Task[Any]] = set()
-"""Tasks that nobody waits for; the loop alone does not keep them alive."""
+"""Strong references to background tasks; the event loop keeps only weak ones."""
 
 
 def check_function(name: str, function: F) -> F:
-    """Return ``function`` if calling it, and awaiting the result if need be, runs it.
+    """Validate and return a regular or async function.
 
     Raises:
-        TypeError: it cannot be called, or is a generator function.
+        TypeError: the argument is not callable, or is a generator function.
 
     >>> check_function("handler", None)
     Traceback (most recent call last):
-    TypeError: handler=None: give the function itself, without calling it
+    TypeError: handler=None: pass the function itself, without calling it
     """
     if not callable(function):
-        raise TypeError(f"{name}={function!r}: give the function itself, without calling it")
+        raise TypeError(f"{name}={function!r}: pass the function itself, without calling it")
     if _is(inspect.isgeneratorfunction, function) or _is(inspect.isasyncgenfunction, function):
         raise TypeError(f"{name}={_name(function)} {_YIELDS}")
     return function
 
 
-def check_plain(name: str, function: F, advice: str = "give a plain def") -> F:
-    """Return ``function`` if it can be called where nothing is awaited.
+def check_plain(name: str, function: F, advice: str = "use a plain def") -> F:
+    """Validate and return a synchronous function.
 
     Raises:
-        TypeError: it is an ``async def``, or :func:`check_function` refuses it.
+        TypeError: the function is an ``async def``, or :func:`check_function` rejects it.
 
     >>> check_plain("condition", asyncio.sleep)
     Traceback (most recent call last):
-    TypeError: condition=sleep is an async function, which nothing would await here: give a plain def
+    TypeError: condition=sleep is an async function and would never be awaited: use a plain def
     """
     if _is(inspect.iscoroutinefunction, check_function(name, function)):
-        raise TypeError(f"{name}={_name(function)} is an async function, which nothing would await here: {advice}")
+        raise TypeError(f"{name}={_name(function)} is an async function and would never be awaited: {advice}")
     return function
 
 
@@ -87,7 +88,7 @@ def _name(function: object) -> str:
 
 
 def _call(function: Callable[..., T], args: tuple[object, ...]) -> T:
-    """Return what a function returns, unless that is a generator function's body, still to be run."""
+    """Call a function; raise TypeError if it only created a generator."""
     result = function(*args)
     if (inspect.isgenerator(result) or inspect.isasyncgen(result)) and not inspect.isawaitable(result):
         name = result.__name__
@@ -97,21 +98,21 @@ def _call(function: Callable[..., T], args: tuple[object, ...]) -> T:
 
 
 def ask(function: Callable[..., T], *args: object) -> T:
-    """Return the answer of a function that cannot be waited for, such as a condition.
+    """Call a function that must be synchronous, such as a predicate, and return its result.
 
     Raises:
-        TypeError: it returned a coroutine or a future, which would always count as true.
+        TypeError: it returned a coroutine or a future, which would always be truthy.
     """
     answer = function(*args)
     if inspect.iscoroutine(answer):
         answer.close()
     elif not (asyncio.isfuture(answer) or inspect.isasyncgen(answer)):
         return answer
-    raise TypeError(f"{_name(function)} is async, and its answer is needed at once: give a plain def")
+    raise TypeError(f"{_name(function)} is async, but its result is needed immediately: use a plain def")
 
 
 def tell(what: str, listener: Callable[..., object], *args: object) -> None:
-    """Call a listener on the loop; an ``async`` one goes on as a task. A failure is logged as "``what`` failed"."""
+    """Call a listener on the loop; an ``async`` listener runs as a task. Errors are logged as "``what`` failed"."""
 
     def ended(task: asyncio.Task[object]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -126,7 +127,7 @@ def tell(what: str, listener: Callable[..., object], *args: object) -> None:
 
 
 def leave_running(task: asyncio.Task[T]) -> asyncio.Task[T]:
-    """Return a task, which is kept alive until its end though nobody waits for it."""
+    """Keep a strong reference to a background task until it finishes, and return the task."""
     _unattended.add(task)
     task.add_done_callback(_unattended.discard)
     return task
@@ -141,10 +142,10 @@ async def perform(function: Callable[..., object], *args: object) -> object: ...
 
 
 async def perform(function: Callable[..., object], *args: object) -> object:
-    """Call a function once, and return its result, awaited if it can be.
+    """Call a function and return its result, awaiting the result if it is awaitable.
 
     Raises:
-        RuntimeError: a CancelledError left the function, though nobody has cancelled the calling task.
+        RuntimeError: the function raised CancelledError although the calling task was not cancelled.
     """
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
@@ -154,27 +155,27 @@ async def perform(function: Callable[..., object], *args: object) -> object:
     except asyncio.CancelledError as error:
         if task.cancelling():
             raise
-        raise RuntimeError(f"{_name(function)} raised CancelledError: what it waited for was cancelled") from error
+        raise RuntimeError(f"{_name(function)} raised CancelledError: something it awaited was cancelled") from error
 
 
 def perform_blocking(function: Callable[..., T], *args: object) -> T:
-    """Call a function once on a thread without a loop, and return its result; a coroutine is run to its end."""
+    """Call a function on a thread with no event loop and return its result; run a coroutine to completion."""
     result = _call(function, args)
     return cast(T, asyncio.run(result)) if inspect.iscoroutine(result) else result
 
 
 class Handler(Generic[T]):
-    """A function that handles items: ``await handler(item)`` raises an ``Exception`` for every failed try.
+    """Wraps a handler so that ``await handler(item)`` raises an ``Exception`` for every failed attempt.
 
-    That includes ``sys.exit()``, a CancelledError from within, and the end of its time (``TimeoutError``). What is
-    meant for the worker passes: its cancellation, Ctrl-C, and an exit that a signal's handler raises.
+    Failures include ``sys.exit()``, an internal CancelledError and a timeout (``TimeoutError``). Exceptions aimed at
+    the worker propagate: its cancellation, Ctrl-C, and an exit raised by a signal handler.
 
     Args:
-        function: Handles one item. A plain function runs on the loop, where nothing can interrupt it.
-        timeout: Seconds for each item; no limit when None.
+        function: Handles one item. A synchronous function runs on the loop and cannot be interrupted.
+        timeout: Seconds per item, or None for no limit.
 
     Raises:
-        TypeError: :func:`check_function` refuses the function.
+        TypeError: :func:`check_function` rejects the function.
     """
 
     __slots__ = ("_function", "_timeout")
@@ -196,10 +197,10 @@ class Handler(Generic[T]):
         except BaseException as error:
             if _comes_from_signal(error):
                 raise
-            raise RuntimeError(f"{_name(self._function)} raised {error!r}: to end the worker, call stop()") from error
+            raise RuntimeError(f"{_name(self._function)} raised {error!r}: to stop the worker, call stop()") from error
 
     async def _try_in_time(self, item: T, seconds: float) -> None:
-        # A task of its own, so that the try ends even if the function ignores its cancellation.
+        # Use a separate task, so that the attempt ends even if the function ignores cancellation.
         task = asyncio.create_task(self._try(item), name="recipes-handler")
         where: BaseException | None = None
         try:
@@ -208,15 +209,15 @@ class Handler(Generic[T]):
             if not task.done():
                 where = await self._abandon(task)
         if not in_time:
-            raise TimeoutError(f"the handler did not end in {seconds:g} s") from where
+            raise TimeoutError(f"the handler timed out after {seconds:g} s") from where
         await perform(task.result)
 
     async def _abandon(self, task: asyncio.Task[None]) -> BaseException | None:
-        """Cancel a try; return what it ended with, whose traceback shows where it hung."""
+        """Cancel an attempt and return its exception, whose traceback shows where it hung."""
         leave_running(task).cancel(ABANDONED)
         await asyncio.wait({task}, timeout=UNWIND_SECONDS)
         if not task.done():
-            logger.warning("%s goes on after its cancellation, and is not waited for", _name(self._function))
+            logger.warning("%s is still running after cancellation; abandoning it", _name(self._function))
             return None
         try:
             return task.exception()
@@ -225,10 +226,10 @@ class Handler(Generic[T]):
 
 
 def _comes_from_signal(error: BaseException) -> bool:
-    """Return whether a signal's handler raised an error, in whatever code it happened to interrupt.
+    """Return whether the error was raised by a signal handler.
 
-    Such a handler is known by being installed or, if it is wrapped or has removed itself, by its argument: the frame
-    that it interrupted.
+    A frame belongs to a signal handler if its code is installed as one, or if one of its arguments is the interrupted
+    frame. The second test covers handlers that are wrapped or have uninstalled themselves.
     """
     installed = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
     return any(

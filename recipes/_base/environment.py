@@ -1,16 +1,16 @@
-"""The settings that say how to reach the servers, as ``kvctl`` and ``Client`` alike find and split them.
+"""Connection settings from environment variables, parsed the same way by ``kvctl`` and ``Client``.
 
-``kvctl`` loads this module at each start, so it imports nothing.
+``kvctl`` loads this module on every start, so it has no imports.
 """
 
 from __future__ import annotations
 
 PREFIXES = ("KVCTL_", "ETCDCTL_")
-"""What the names begin with; the first variable that is set and not empty counts."""
+"""Variable name prefixes, in order of precedence. Empty variables are ignored."""
 
 
 def variables_of(flag: str) -> tuple[str, ...]:
-    """Return the variables that set a global flag of ``kvctl``, the one that counts first.
+    """Return the environment variables for a global ``kvctl`` flag, in order of precedence.
 
     >>> variables_of("dial-timeout")
     ('KVCTL_DIAL_TIMEOUT', 'ETCDCTL_DIAL_TIMEOUT')
@@ -19,7 +19,7 @@ def variables_of(flag: str) -> tuple[str, ...]:
 
 
 def split_user(user: str, password: str) -> tuple[str, str | None]:
-    """Return the name and the password of ``--user`` and ``--password``; None for a password that neither has.
+    """Return the user name and password from ``--user`` and ``--password``; the password is None if missing.
 
     >>> split_user("ada:secret", ""), split_user("ada", "secret"), split_user("ada", "")
     (('ada', 'secret'), ('ada', 'secret'), ('ada', None))
@@ -31,13 +31,13 @@ def split_user(user: str, password: str) -> tuple[str, str | None]:
 
 
 def split_endpoints(text: str) -> list[str]:
-    """Return the addresses of a list with commas, spaces or both between them; a socket's path may hold spaces.
+    """Split an endpoint list on commas and spaces. A Unix socket path may contain spaces.
 
     >>> split_endpoints("a:1, b:2 c:3,unix:///my dir/socket")
     ['a:1', 'b:2', 'c:3', 'unix:///my dir/socket']
 
     Raises:
-        ValueError: a number stands in the place of a host; the system would take 2379 for the address 0.0.9.75.
+        ValueError: a host is a bare number; the resolver would read 2379 as the address 0.0.9.75.
     """
     endpoints = []
     for part in map(str.strip, text.split(",")):
@@ -46,7 +46,7 @@ def split_endpoints(text: str) -> list[str]:
             continue
         for endpoint in part.split():
             host, _, port = endpoint.rpartition("://")[2].rstrip("/").partition(":")
-            # "0:2379" is a known way to say "this machine"; with further colons the host is an IPv6 address.
+            # "0:2379" is common shorthand for localhost; with more colons the host is an IPv6 address.
             if host.isdigit() and ":" not in port and not (host == "0" and port):
                 raise ValueError(
                     f'endpoint {endpoint!r} has a number for a host: write "host:port", '

@@ -1,9 +1,9 @@
-"""What a server's refusal says about the request, and what helps: one table for the client and for ``kvctl``.
+"""Classifies server errors: whether the request was applied, and how to retry. Shared by the client and ``kvctl``.
 
-The text decides, not the code. A text comes as the status of a call, as the end of a stream, or as the reason of a
-cancelled watch; its code differs between releases of etcd, and ``etcd grpc-proxy`` loses it.
+Classification is by message, not status code. A message may arrive as a call status, a stream status or a watch cancel
+reason. Its code differs between etcd releases, and ``etcd grpc-proxy`` drops it.
 
-``kvctl`` loads this at its start: it imports nothing of the client.
+``kvctl`` loads this module at startup, so it must not import the client.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ _ELSEWHERE_TEXTS = ("etcdserver: no leader", LEARNER_TEXT, "not a primary lessor
 
 _STALE_TEXTS = (
     "etcdserver: invalid auth token",  # it expired, or the password was changed
-    "etcdserver: user name is empty",  # users were enabled while the program ran
+    "etcdserver: user name is empty",  # auth was enabled while the program ran
     "etcdserver: revision of auth store is old",  # a signed token, after any change of users or roles
-    # The same three where etcd 3.5.1 does not translate them, as for a snapshot.
+    # The same three errors where etcd 3.5.1 does not translate them, as in the Snapshot call.
     "auth: invalid auth token",
     "auth: user name is empty",
     "auth: revision in header is old",
@@ -27,7 +27,7 @@ _STALE_TEXTS = (
 STALE_TOKEN_TEXTS = frozenset(_STALE_TEXTS)
 
 _STRANGER_TEXTS = ("etcdserver: user name not found", "etcdserver: permission denied")
-"""Without a token, the name in the client's certificate counts; these are what it may come to."""
+"""Errors for a request with no token, which is authenticated by the name in the client certificate."""
 
 _DEFINITE_CODES = frozenset(
     {
@@ -49,11 +49,11 @@ _NO_ROOM_FOR_REQUEST_TEXTS = (
     "grpc: received message after decompression larger than max",
     "grpc: too much unfinished request data",
 )
-"""Any other RESOURCE_EXHAUSTED may be about the answer to a write that was done."""
+"""Any other RESOURCE_EXHAUSTED may refer to the response to a write that was applied."""
 
 
 def wants_login(message: str, *, had_token: bool = True) -> bool:
-    """Return whether the server did nothing, and a fresh token may help.
+    """Return whether the request was not applied and a new auth token may help.
 
     >>> wants_login("rpc error: code = InvalidArgument desc = etcdserver: user name is empty")
     True
@@ -62,12 +62,12 @@ def wants_login(message: str, *, had_token: bool = True) -> bool:
 
 
 def wants_other_member(message: str) -> bool:
-    """Return whether the member did nothing, and another one may."""
+    """Return whether the request was not applied and another member may accept it."""
     return message.endswith(_ELSEWHERE_TEXTS)
 
 
 def is_refusal(code: int, message: str) -> bool:
-    """Return whether a status says that the server did not do what was asked."""
+    """Return whether the status guarantees that the request was not applied."""
     if code == Code.RESOURCE_EXHAUSTED:
         return message.startswith(_NO_ROOM_FOR_REQUEST_TEXTS)
     return code in _DEFINITE_CODES or wants_other_member(message) or wants_login(message)

@@ -1,7 +1,7 @@
-"""The life of what the recipes make: opening and closing it, reading it until it is closed, waiting for news of it.
+"""Lifecycle base classes and helpers for recipe objects.
 
-:class:`Openable` and :class:`Reader` are the two kinds of ``async with``; :class:`Condition` wakes tasks that wait for
-a change in this process. :func:`any_thread` marks what may be asked from any thread at any moment.
+:class:`Openable` and :class:`Reader` are the two kinds of context manager. :class:`Condition` wakes tasks that wait for
+an in-process change. :func:`any_thread` marks thread-safe members.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ T = TypeVar("T")
 
 
 def any_thread(function: Callable[P, T]) -> Callable[P, T]:
-    """Mark a method or property that may be called on any thread, also by a signal's handler.
+    """Mark a method or property as safe to call from any thread or signal handler.
 
-    It takes no lock that its caller may hold and changes nothing. The blocking recipes call it directly instead of on
-    their loop: the loop may itself wait for the interrupted thread, for instance for a lock of ``logging``.
+    It must not change state or take a lock that its caller may hold. The blocking API calls it directly, not on the
+    loop, because the loop may be waiting for the interrupted thread, for example on a ``logging`` lock.
     """
     return function
 
 
 async def result_of(task: asyncio.Future[T]) -> T:
-    """Return the result of a task that goes on if the caller is cancelled.
+    """Await a task without cancelling it if the caller is cancelled.
 
-    ``asyncio.shield`` does the same, but in Python 3.14 logs an error for a task that fails after that.
+    Like ``asyncio.shield``, which in Python 3.14 logs an error if the task fails afterwards.
     """
     await asyncio.wait({task})
     return task.result()
 
 
 class Openable:
-    """Something that works between :meth:`open` and :meth:`close`; ``async with`` calls both."""
+    """Base class for objects with :meth:`open` and :meth:`close`; ``async with`` calls both."""
 
     async def open(self) -> Self:
-        """Begin; return the object itself."""
+        """Open the object and return it."""
         raise NotImplementedError
 
     async def close(self) -> None:
-        """End it."""
+        """Close the object."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
@@ -58,10 +58,10 @@ class Openable:
 
 
 class Reader:
-    """An async iterator that needs no opening; ``async with`` calls :meth:`close` at the end."""
+    """An async iterator that is ready on creation; ``async with`` calls :meth:`close` on exit."""
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator; a waiting reader stops iterating. Idempotent."""
         raise NotImplementedError
 
     def __aiter__(self) -> Self:
@@ -77,16 +77,16 @@ class Reader:
 
 
 class Condition:
-    """Wakes all that wait. Nothing is kept: whoever waits has looked just before, with no ``await`` in between. ::
+    """A lock-free condition variable. Notifications are not stored, so never ``await`` between check and wait. ::
 
         while not condition():
             await condition.wait()
 
     Args:
-        crowded: What to tell a second task that waits at the same time; any number may when it is empty.
+        crowded: The error message for a second concurrent waiter. If empty, any number of tasks may wait.
 
     Attributes:
-        error: Why there will be no more news, None while there may be.
+        error: The error passed to :meth:`end`, or None before that.
     """
 
     __slots__ = ("_crowded", "_process", "_waiters", "error")
@@ -101,8 +101,8 @@ class Condition:
         """Wait for the next :meth:`notify_all`.
 
         Raises:
-            Exception: what :meth:`end` was given.
-            RuntimeError: another task waits, and only one may.
+            Exception: the error passed to :meth:`end`.
+            RuntimeError: another task is waiting, and only one is allowed.
         """
         if self.error is not None:
             raise self.error
@@ -119,35 +119,34 @@ class Condition:
     async def wait_for(
         self, condition: Callable[[], bool], timeout: float | timedelta | None, sentence: Callable[[str], str]
     ) -> None:
-        """Wait until a condition holds, looking at all news.
+        """Wait until a predicate is true, checking it after each notification.
 
         Args:
-            condition: What to wait for.
-            timeout: Seconds to wait; for ever when None.
-            sentence: Given the time as text, returns what to say when it has passed.
+            timeout: Seconds to wait, or None to wait forever.
+            sentence: Builds the error message from the formatted timeout.
 
         Raises:
-            WaitTimeoutError: it did not come true in time.
-            Exception: what :meth:`end` was given.
+            WaitTimeoutError: the timeout expired.
+            Exception: the error passed to :meth:`end`.
         """
         async with TimeLimit(timeout, sentence):
             while not condition():
                 await self.wait()
 
     def notify_all(self) -> None:
-        """Wake all that wait now."""
+        """Wake all current waiters."""
         self._forget_the_parents()
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
     def _forget_the_parents(self) -> None:
-        """Drop who waited when this process was forked: their tasks are in the parent."""
+        """Drop waiters inherited across a fork; their tasks belong to the parent."""
         if self._process != os.getpid():
             self._process = os.getpid()
             self._waiters = set()
 
     def end(self, error: Exception) -> None:
-        """Tell that there will be no more news: raise ``error`` in all that wait, now and later."""
+        """Raise ``error`` in all current and future waiters."""
         self.error = error
         self.notify_all()

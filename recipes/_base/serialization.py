@@ -1,6 +1,6 @@
-"""Values as JSON: written from dicts, lists and the application's own classes, and read as these.
+"""JSON serialization of dicts, lists, dataclasses and pydantic models.
 
-Importing pydantic takes a tenth of a second, so it is left to the first value that needs it.
+Importing pydantic takes about 100 ms, so it is imported on first use.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Model = TypeVar("Model")
 """A pydantic model or a dataclass."""
 
 ADAPTERS_MAX = 256
-"""Classes whose readers and writers are kept: making one takes far longer than using it."""
+"""Size of the TypeAdapter cache. Building an adapter is far slower than using one."""
 
 
 class _Dataclass(Protocol):
@@ -34,7 +34,7 @@ class _PydanticModel(Protocol):
 
 
 Storable: TypeAlias = str | bytes | Mapping[str, object] | list[Any] | _Dataclass | _PydanticModel
-"""Text or bytes, stored as they are; or a dict, a list, a dataclass or a pydantic model, stored as JSON."""
+"""A str or bytes, stored unchanged; or a dict, list, dataclass or pydantic model, stored as JSON."""
 
 
 @lru_cache(maxsize=ADAPTERS_MAX)
@@ -45,23 +45,23 @@ def _adapter(model: Any) -> TypeAdapter[Any]:
 
 
 def parse_model(value: bytes, model: type[Model]) -> Model:
-    """Return a JSON value as an instance of ``model``.
+    """Parse a JSON value into an instance of ``model``.
 
     Raises:
-        ValueError: the value is no JSON, or does not fit the model.
+        ValueError: the value is not valid JSON, or fails validation.
     """
-    # Only classes are kept: other types may be unhashable, or equal though they read differently, as unions are.
+    # Cache only classes: other types may be unhashable, or compare equal but parse differently, as unions do.
     make = _adapter if isinstance(model, type) else _adapter.__wrapped__
     parsed: Model = make(model).validate_json(value)  # type: ignore[arg-type]
     return parsed
 
 
 def to_value(value: Storable) -> bytes:
-    """Return a value as it is stored.
+    """Serialize a value for storage.
 
     Raises:
-        TypeError: it is of another type, or holds something that JSON cannot say.
-        ValueError: it would not be read as it is, for instance a secret, which pydantic writes as asterisks.
+        TypeError: the type is unsupported, or the value is not JSON serializable.
+        ValueError: the value would not round-trip, such as a secret, which pydantic writes as asterisks.
 
     >>> to_value("text"), to_value({"to": ["ada"]})
     (b'text', b'{"to":["ada"]}')
@@ -77,8 +77,8 @@ def to_value(value: Storable) -> bytes:
     if isinstance(value, Mapping | list):
         return _ENCODER.encode(value).encode()
     raise TypeError(
-        f"a key or value is str or bytes, not {type(value).__name__}; "
-        "a value may also be a dict, a list, a dataclass or a pydantic model, which is stored as JSON"
+        f"a key or value must be str or bytes, not {type(value).__name__}; a value may also be a dict, a "
+        "list, a dataclass or a pydantic model, which is stored as JSON"
     )
 
 
@@ -91,7 +91,7 @@ def _is_secret(value: object) -> bool:
 
 
 def _jsonable(value: object) -> object:
-    """Return what stands in JSON for something in a dict or list that :mod:`json` does not know, such as a date."""
+    """The JSON encoder's ``default`` hook: convert a type that :mod:`json` does not support, such as a date."""
     if _is_model(value):
         return json.loads(_write_model(value))
     if isinstance(value, Mapping):
@@ -99,20 +99,20 @@ def _jsonable(value: object) -> object:
     if isinstance(value, set | frozenset):
         return list(value)
     if _is_secret(value):
-        raise ValueError("a secret would be stored as asterisks: give its get_secret_value()")
+        raise ValueError("a secret would be stored as asterisks: pass its get_secret_value()")
     import pydantic_core
 
     try:
         return pydantic_core.to_jsonable_python(value)
     except pydantic_core.PydanticSerializationError:
-        raise TypeError(f"{type(value).__name__} cannot be stored as JSON: give text, numbers or a model") from None
+        raise TypeError(f"{type(value).__name__} cannot be stored as JSON: use strings, numbers or a model") from None
 
 
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_jsonable)
 
 
 def _write_model(value: object) -> bytes:
-    """Return a model as JSON that its class reads back: under the fields' aliases, or else under their names."""
+    """Serialize a model to JSON that round-trips, trying field aliases first and then field names."""
     import pydantic
 
     adapter = _adapter(type(value))  # type: ignore[arg-type]
@@ -128,26 +128,26 @@ def _write_model(value: object) -> bytes:
         faults.append(changed)
     fewest = min(faults, key=len)
     raise ValueError(
-        f"{type(value).__name__} does not read back what it writes for {', '.join(fewest)}: "
-        "check aliases, secrets, validators and unions without a discriminator there, or give the JSON as text"
+        f"{type(value).__name__} does not round-trip through JSON for {', '.join(fewest)}: check these fields "
+        "for aliases, secrets, validators and unions without a discriminator, or pass a JSON string"
     )
 
 
 def changed_fields(
     given: object, back: object, *, excluded: bool, path: str = "", owner: type | None = None
 ) -> list[str]:
-    """Return the dotted names of the fields that are not what they were, after writing and reading.
+    """Return the dotted names of the fields that changed in a serialization round trip.
 
-    Another type for the same content is no change: a tuple may come back as a list, and "8" as 8. Another model or
-    enum class is one: a union picks the first class that fits. A subclass that the model does not mention is read as
-    the declared class, with a warning.
+    Type coercion is not a change: a tuple may come back as a list, and "8" as 8. A different model or enum class is a
+    change, because a union picks the first class that fits. An undeclared subclass is read as the declared class, with
+    a warning.
 
     Args:
-        given: What was written.
-        back: What was read.
-        excluded: Whether fields count that the model leaves out on purpose.
-        path: Where both are.
-        owner: The model that has them as a field.
+        given: The original value.
+        back: The deserialized value.
+        excluded: Whether to compare fields that the model excludes.
+        path: The dotted path of both values.
+        owner: The model that contains them.
 
     >>> changed_fields({"db": {"size": 5, "tags": ("a",)}}, {"db": {"size": 4, "tags": ["a"]}}, excluded=True)
     ['db.size']
@@ -156,7 +156,7 @@ def changed_fields(
         if given == back:
             return []
     except ValueError:
-        pass  # arrays have no truth; they are compared as they are written
+        pass  # arrays have no truth value; compare their serialized form
     written, read = _classes(given), _classes(back)
     pair: tuple[type, type] = type(given), type(back)
     if written and read and written != read and path and not _is_upcast(owner, *pair):
@@ -177,7 +177,7 @@ def changed_fields(
 
 @lru_cache(maxsize=ADAPTERS_MAX)
 def _is_upcast(owner: type | None, written: type, read: type) -> bool:
-    """Return whether a field of ``owner`` declares only a base class of what it was given; warn once if so."""
+    """Return whether ``owner`` declares only a base class of the written value; warn once if so."""
     if owner is None or written is read or not issubclass(written, read):
         return False
     if _mentions(_adapter(owner).core_schema, written):
@@ -207,7 +207,7 @@ def _classes(value: object) -> set[type]:
 
 
 def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
-    """Return the fields or items of a value by their names; None if it has none."""
+    """Return a value's fields or items by name, or None for a scalar."""
     if isinstance(value, Mapping):
         return {_revealed(name): inner for name, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -221,7 +221,7 @@ def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
 
 
 def _revealed(value: Any) -> str:
-    """Return a value as text for a comparison, a secret too."""
+    """Return a value as a string for comparison, with secrets revealed."""
     import pydantic_core
 
     plain = value.get_secret_value() if _is_secret(value) else value
@@ -229,5 +229,5 @@ def _revealed(value: Any) -> str:
 
 
 def _state(value: object) -> object:
-    """Return what tells objects apart that only the application knows how to write."""
+    """Return comparable state for an object that only has a custom serializer."""
     return getattr(value, "__dict__", None) or str(value)

@@ -1,1 +1,1 @@
-"""What several recipes are made of, on top of client and session. Nothing here is for users."""
+"""Internal building blocks shared by several recipes, built on the client and sessions."""

@@ -1,8 +1,8 @@
-"""Running a suspect alone in its process, so that a job which crashes its worker takes no other job with it.
+"""Crash isolation: run a suspect job alone in its process, so that another crash affects no other job.
 
-A *suspect* is a job whose previous attempt ended with the death of its worker. Nothing says which of that worker's jobs
-was the cause. While a process has suspects, none of its worker loops claims anything; the suspects wait for the running
-jobs and then run one at a time.
+A *suspect* is a job whose previous attempt ended with the death of its worker. Any of its jobs may have
+been the cause. While a process has suspects, none of its worker loops claims anything; the suspects wait for the
+running jobs and then run one at a time.
 
 Handlers may wait for each other, and some run for hours, so both waits have a time limit.
 

@@ -1,4 +1,4 @@
-"""Deleting everything that a recipe stored, atomically: what the ``delete`` methods share."""
+"""Atomic deletion of all of a recipe's keys, shared by the ``delete`` methods."""
 
 from __future__ import annotations
 

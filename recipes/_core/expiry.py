@@ -35,13 +35,13 @@ logger = logging.getLogger("recipes._parts.expiry")
 T = TypeVar("T")
 
 SLOTS = 10
-"""A lease serves what is written within this fraction of the retention, which may stay longer by as much."""
+"""Time slots per retention period. Keys written in one slot share a lease and may live up to one slot longer."""
 
 KEEP_SECONDS_MAX = 10 * 365 * 86_400.0
-"""The longest time to keep something; a longer one is a mistake in the unit."""
+"""The maximum retention. A larger value is almost certainly in the wrong unit."""
 
 CACHED_LEASES = 1024
-"""Leases that a client remembers. Finding a forgotten one again costs a request."""
+"""Size of each client's lease cache. A miss costs one request."""
 
 
 @dataclass(slots=True)
@@ -60,12 +60,11 @@ _caches: WeakKeyDictionary[Core, dict[str, _CachedLease]] = WeakKeyDictionary()
 
 
 class SharedLease:
-    """The lease for keys that are written now and kept for ``seconds``, at least.
+    """A shared lease for keys that are written now and kept for at least ``seconds``.
 
     Args:
-        client: The client.
         seconds: The retention.
-        scope: Only users of the same scope share a lease.
+        scope: Only callers with the same scope share a lease.
     """
 
     def __init__(self, client: Client, seconds: float, scope: str = "") -> None:
@@ -102,7 +101,7 @@ class SharedLease:
             return cached.id
 
     async def _find(self, salt: str, timeout: float | timedelta | None) -> tuple[int, float]:
-        """Return the first lease from the current slot on that lives long enough, and until when it may be used."""
+        """Return the first lease from the current slot on that has enough TTL, and the deadline for using it."""
         slot = int(time.time() // self._slot_seconds)
         while True:
             digest = blake2b(to_bytes(f"{self._scope}{salt}{slot}"), digest_size=8).digest()
@@ -123,7 +122,7 @@ class SharedLease:
             slot += 1
 
     def drop(self, lease: LeaseLike) -> None:
-        """Stop using a lease that the servers no longer have."""
+        """Stop using a lease that no longer exists."""
         if (cached := self._cached()).id == lease:
             cached.until = 0.0
 
@@ -136,11 +135,10 @@ class SharedLease:
 
 
 class Expiry:
-    """Keeps what is written for a certain time, at least.
+    """Writes keys with a minimum retention.
 
     Args:
-        client: The client.
-        seconds: How long; forever when None.
+        seconds: The retention, or None to keep keys forever.
     """
 
     def __init__(self, client: Client, seconds: float | timedelta | None) -> None:
@@ -148,12 +146,11 @@ class Expiry:
         self._lease = None if seconds is None else SharedLease(client, duration("keep", seconds, most=KEEP_SECONDS_MAX))
 
     async def write(self, puts: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
-        """Write keys that expire; return what ``commit`` returns.
+        """Write expiring keys and return the result of ``commit``.
 
         Args:
-            puts: What to write.
-            commit: Writes ``puts`` when they have a lease. Called again if that lease cannot be used: it was revoked,
-                or the store was replaced. Called without a lease if none could be had; the log says so.
+            commit: Writes ``puts`` once they have a lease. Retried if the lease was revoked or the store was replaced.
+                If no lease can be granted, a warning is logged and ``commit`` is called without one.
         """
         while self._lease is not None and puts:
             attached = await self.attached(puts)
@@ -166,7 +163,7 @@ class Expiry:
         return await commit(puts)
 
     async def _replace(self, shared: SharedLease, lease: LeaseLike, error: ClientError) -> bool:
-        """Return whether the lease may have caused the error, and use another one from now on if so."""
+        """Return whether the lease may have caused the error, and switch to another lease if so."""
         if error.code == Code.PERMISSION_DENIED:  # using a lease takes write access to all its keys
             return shared.unshare(lease)
         if isinstance(error, LeaseNotFoundError):
@@ -178,12 +175,12 @@ class Expiry:
         return False
 
     async def attached(self, puts: Sequence[Put]) -> Sequence[Put]:
-        """Return puts with the current lease; if the servers no longer have that, :meth:`write` gets another."""
+        """Attach the current lease to the puts. If that lease no longer exists, :meth:`write` gets another."""
         if self._lease is None or not puts:
             return puts
         try:
             lease_id = await self._lease.get()
         except ClientError as error:
-            logger.warning("%s stays until it is deleted: no lease for it: %s", puts[0].key, error)
+            logger.warning("%s will not expire: could not get a lease: %s", puts[0].key, error)
             return puts
         return [replace(put, lease=lease_id) for put in puts]

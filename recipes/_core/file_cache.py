@@ -1,8 +1,8 @@
-"""The last state of a mirror in a file, for a start while no server can be reached.
+"""An on-disk cache of a mirror's state, for starting while the cluster is unreachable.
 
-The file is JSON, readable by its owner only, since configurations hold secrets. A thread writes the whole state to a
-temporary file and renames it, so that a crash leaves the old file or the new one. Changes that come meanwhile are
-written together afterwards. A file that cannot be read is logged, and counts as missing.
+The file is JSON and readable only by its owner, since configurations contain secrets. A thread writes the whole state
+to a temporary file and renames it, so a crash leaves either the old or the new file. Changes during a write are
+coalesced into the next one. An unreadable file is logged and treated as missing.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ State = dict[bytes, kv_pb2.KeyValue]
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What a file holds.
+    """The contents of a cache file.
 
     Attributes:
-        state: Absolute keys, each with its record.
-        age_seconds: How long ago the file was written.
+        state: Records by absolute key.
+        age_seconds: Time since the file was written.
     """
 
     state: State
@@ -40,11 +40,11 @@ class Snapshot:
 
 
 class FileCache:
-    """One mirror's file.
+    """The cache file of one mirror.
 
     Args:
-        path: The file; its directory is made when it is missing.
-        name: What is kept, an absolute key or prefix: a file written for something else is not used.
+        path: The file. Its directory is created if missing.
+        name: The mirrored absolute key or prefix. A file written for another name is ignored.
     """
 
     def __init__(self, path: str | Path, name: bytes) -> None:
@@ -55,16 +55,16 @@ class FileCache:
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Leave to the parent what it was writing when this child was forked."""
+        """Leave any write in progress to the parent process."""
         keep(self._task)
         self._task = None
 
     def load(self) -> Snapshot | None:
-        """Return what the file holds, None when there is no file that can be used."""
+        """Return the cached snapshot, or None if the file is missing or unusable."""
         try:
             record = json.loads(self._path.read_bytes())
             if record["name"] != self._name:
-                raise ValueError(f"it holds {record['name']!r}, not {self._name!r}")
+                raise ValueError(f"it contains {record['name']!r}, not {self._name!r}")
             state = {
                 to_bytes(key): kv_pb2.KeyValue(
                     key=to_bytes(key), value=to_bytes(value), create_revision=created, mod_revision=changed
@@ -75,17 +75,17 @@ class FileCache:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
-            logger.warning("cache %s is not used: %s", self._path, repr(error))
+            logger.warning("ignoring cache file %s: %s", self._path, repr(error))
             return None
 
     def save(self, state: Mapping[bytes, kv_pb2.KeyValue]) -> None:
-        """Have the file written soon."""
+        """Schedule a write of the state."""
         self._waiting = dict(state)
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._write_waiting())
 
     async def close(self) -> None:
-        """Wait until the file has what was saved last."""
+        """Wait until the last saved state is on disk."""
         if self._task is not None:
             await asyncio.wait({self._task})
 
@@ -95,7 +95,7 @@ class FileCache:
             try:
                 await asyncio.to_thread(self._write, state)
             except OSError as error:
-                logger.warning("cache %s was not written: %s", self._path, error)
+                logger.warning("could not write cache file %s: %s", self._path, error)
 
     def _write(self, state: State) -> None:
         keys = [[to_text(key), to_text(kv.value), kv.create_revision, kv.mod_revision] for key, kv in state.items()]

@@ -1,7 +1,7 @@
-"""Handling jobs as they come, several at a time: what the ``run`` methods of queues, work and groups share.
+"""The concurrent handler loop behind the ``run`` methods of queues, work pools and consumer groups.
 
-One loop takes jobs and gives each to a task of its own. A job that fails ends its task only. When the loop is cancelled
-it takes no more jobs, and waits for those under way.
+One loop receives jobs and starts a task for each. A failing job ends only its own task. When cancelled, the loop stops
+receiving jobs and drains those in flight.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ J = TypeVar("J", bound=AbstractAsyncContextManager[Any])
 
 
 class Stoppable:
-    """Loops that end by themselves when they are told to stop, as if nothing had cancelled them."""
+    """Runs loops that :meth:`stop` ends gracefully, without raising CancelledError."""
 
     def __init__(self) -> None:
         self._stopped: dict[asyncio.Task[Any], bool] = {}
@@ -34,10 +34,10 @@ class Stoppable:
         if self._stop_next:
             loop.close()
             try:
-                await asyncio.sleep(0)  # the stop is also for loops that were started together with this one
+                await asyncio.sleep(0)  # the stop also applies to loops started together with this one
             finally:
                 self._stop_next = False
-            logger.info("run() returns at once: stop() was called before it")
+            logger.info("run() returns immediately: stop() was already called")
             return
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
@@ -52,7 +52,9 @@ class Stoppable:
             del self._stopped[task]
 
     def stop(self) -> None:
-        """End the loops that run now; if none does, the next one, since a signal may come just before it begins."""
+        """Stop the running loops. If there are none, stop the next one, since a signal may arrive just before it
+        starts.
+        """
         self._stop_next = not self._stopped
         for task, stopped in self._stopped.items():
             if not stopped:
@@ -68,18 +70,18 @@ async def handle(
     drain: float | timedelta,
     isolation: Callable[[J], float] = lambda _: 0,
 ) -> None:
-    """Run ``handler(job)`` for each job until cancelled, or until there are no more.
+    """Run ``handler(job)`` for each job until cancelled or until ``jobs`` is exhausted.
 
     Args:
-        jobs: Where jobs come from. Each is entered before its handler runs, and left after it.
-        handler: Handles one job; the application's function is wrapped in a :class:`~recipes._base.callables.Handler`.
-        concurrency: How many jobs are handled at a time.
-        drain: Seconds that handlers under way are given at the end before they are cancelled; a second cancellation
-            cancels them at once.
-        isolation: For a job that has to run alone, returns how many seconds it waits for the others, and they for it.
+        jobs: The job source. Each job is a context manager that is entered around its handler.
+        handler: Handles one job; the user's function is wrapped in a :class:`~recipes._base.callables.Handler`.
+        concurrency: The maximum number of concurrent handlers.
+        drain: Seconds to wait for running handlers on shutdown before cancelling them. A second cancellation cancels
+            them immediately.
+        isolation: For a job that must run alone, returns how long it waits for other jobs, and they for it.
 
     Raises:
-        Exception: what taking the next job raised.
+        Exception: any error from receiving the next job.
     """
     whole_number("concurrency", concurrency)
     drain = duration("drain", drain, zero=True)
@@ -90,7 +92,7 @@ async def handle(
                 try:
                     await asyncio.wait(running, timeout=alone)
                 except asyncio.CancelledError:
-                    async with job:  # gives it back
+                    async with job:  # requeues the job
                         raise
             task = asyncio.create_task(handle_one(job, handler), name="recipes-job")
             running[task] = job
@@ -104,7 +106,7 @@ async def handle(
 
 
 async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
-    """Enter a job, run its handler and leave it; a failure is logged."""
+    """Run a handler inside its job's context, and log any failure."""
     name = ""
     try:
         async with job:
@@ -120,19 +122,19 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
 
 
 async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: float) -> None:
-    """Wait for the tasks of jobs, then cancel those that are left, and wait for their end.
+    """Wait for running jobs, then cancel the remaining ones and wait for them to finish.
 
-    A handler on a thread cannot be cancelled: its job is settled by its outcome, however late.
+    A handler on a thread cannot be cancelled, so its outcome settles the job, however late.
     """
     if not running:
         return
-    logger.info("waiting up to %g s for %d jobs under way", seconds, len(running))
+    logger.info("waiting up to %g s for %d running jobs", seconds, len(running))
     try:
         await asyncio.wait(running, timeout=seconds)
     finally:
         late = {task for task in running if not task.done()}
         for task in late:
-            logger.warning("%r is cancelled: not finished in time", running[task])
+            logger.warning("cancelling %r: not finished in time", running[task])
             task.cancel(DRAINED)
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

@@ -1,4 +1,4 @@
-"""A key that a session keeps and only its owner writes: its name, its requests, and the news of its deletion."""
+"""A key attached to a session's lease and written only by its owner: naming, requests and deletion detection."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from recipes.errors import (
 )
 
 Wake: TypeAlias = Callable[[ClientError | None], None]
-"""Is told that something has happened, or why nothing more can be told."""
+"""A wake-up callback. Receives None for an event, or the error that ended the watch."""
 
 FOLLOW_AFTER_SECONDS = 0.05
-"""When the watch of the key begins, from its creation on. Most locks are released sooner, and need none."""
+"""Delay between creating the key and watching it. Most locks are released sooner and never need a watch."""
 
 UNIQUE_BYTES = 6
-"""Random bytes in a contender's key: two tasks of one session have different keys."""
+"""Random bytes in a contender's key, so that tasks sharing a session get different keys."""
 
 
 _CREATE = rpc_pb2.Compare.CREATE
@@ -37,15 +37,13 @@ class LeasedKey:
     """The key ``<prefix><lease hex>-<unique id>``.
 
     Args:
-        client: The client, with the namespace in which the prefix is.
-        prefix: What the key begins with.
-        session: What keeps the key alive.
-        value: The key's value.
+        prefix: The key prefix, relative to the client's namespace.
+        session: The session whose lease the key is attached to.
 
     Attributes:
         key: The key, relative to the client's namespace.
-        token: The key's create revision; 0 before it is known to exist.
-        deleted: Whether the key was seen to be deleted by somebody else, or with its lease.
+        token: The key's create revision; 0 until the key is known to exist.
+        deleted: Whether the key is known to have been deleted by another client or with its lease.
     """
 
     def __init__(self, client: Client, prefix: bytes, session: Session, value: str | bytes) -> None:
@@ -66,10 +64,10 @@ class LeasedKey:
         return self._client.namespace + self.key
 
     def guard(self) -> Compare:
-        """Return the condition that the key still exists: the fence for a txn."""
+        """Return the txn condition that the key still exists, for fencing."""
         return fence(self._client, self.key, self.token)
 
-    # requests; hot, so they are built in place: the benchmark's rows for locks cover them
+    # requests: a hot path covered by the lock benchmarks, so messages are built in place
 
     def _if_unchanged(self) -> rpc_pb2.TxnRequest:
         """Return a txn with the condition that the key's create revision is the token."""
@@ -78,15 +76,15 @@ class LeasedKey:
         return request
 
     def _with_put(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnRequest:
-        """Return the txn, which now also writes the key if its conditions hold."""
+        """Add a put of the key to the txn's success branch, and return the txn."""
         put = request.success.add().request_put
         put.key, put.value, put.lease = self._full_key, self._value, self._lease_id
         return request
 
-    # following
+    # watching the key
 
     def _follow(self, revision: int) -> None:
-        """Notice a deletion after ``revision``, at which the key exists."""
+        """Watch for a deletion after ``revision``, at which the key exists."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(FOLLOW_AFTER_SECONDS, self._watch, revision)
 
@@ -107,12 +105,12 @@ class LeasedKey:
         self._timer = self._own = self._checking = None
 
     def stop_following(self) -> None:
-        """Tell nobody of a deletion any more."""
+        """Stop watching the key and drop the deletion callback."""
         self._on_deleted = None
         self._unfollow()
 
     def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Have ``callback()`` called once when somebody else deletes the key, or its lease ends."""
+        """Call ``callback()`` once when another client deletes the key or its lease ends."""
         self._on_deleted = callback
         if self.deleted:
             callback()
@@ -124,7 +122,7 @@ class LeasedKey:
             self._checking = asyncio.get_running_loop().create_task(self._check_own_key())
 
     async def _check_own_key(self) -> None:
-        """Look, then watch from there: the watch of this contender's key was compacted away."""
+        """Read the key and restart its watch, which failed because of a compaction."""
         try:
             revision = await self.confirm()
             if revision and not self.deleted and self._own is not None:
@@ -133,9 +131,9 @@ class LeasedKey:
             self._checking = None
 
     async def confirm(self) -> int:
-        """Read whether the key is still there, since its watch may lag behind; afterwards ``deleted`` is right.
+        """Read the key to update ``deleted``, since the watch may lag.
 
-        Outages are waited out. Return the revision of the reading, 0 when the session ended before.
+        Retries through outages. Return the revision of the read, or 0 if the session was lost first.
         """
         attempts = Attempts(self._session, self.key)
         while self._session.state is not SessionState.LOST:
@@ -151,7 +149,7 @@ class LeasedKey:
 
     def _own_key_gone(self) -> None:
         self.deleted = True
-        if self._own is not None:  # the key never comes back, and who lost it may never release it
+        if self._own is not None:  # the key never comes back, and its owner may never call release
             self._own.close()
         if self._on_deleted is not None:
             callback, self._on_deleted = self._on_deleted, None
@@ -159,7 +157,7 @@ class LeasedKey:
 
 
 class WakeSink(WatchSink):
-    """A watch that calls ``callback(None)`` at each event, or ``callback(error)`` at its end."""
+    """A watch sink that calls ``callback(None)`` on events and ``callback(error)`` on failure."""
 
     __slots__ = ("_callback",)
 

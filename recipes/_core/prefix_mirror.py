@@ -1,14 +1,14 @@
-"""A prefix mirrored in memory: listed at a revision r, and followed by a watch from r + 1 on.
+"""An in-memory mirror of a prefix, by list and watch: list at revision r, then watch from r + 1.
 
-``state`` holds the keys below the prefix as of ``revision``. Each change is told once and in order, whether it came as
-an event or as the difference between two listings. The mirror stays readable while the servers are away, and
-``stale_seconds`` says for how long it has been out of touch.
+``state`` holds the keys under the prefix as of ``revision``. Each change is reported once and in order, whether it came
+from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
+``stale_seconds`` is the time since it lost contact.
 
-The mirror lists anew, and tells the differences, when events it needs were compacted, when the servers have another
-store than before, a moment after each outage, and in a forked child. When no server can be reached at the start, it can
-begin with an earlier state out of a file (:mod:`recipes._core.file_cache`).
+The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, shortly
+after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
+(:mod:`recipes._core.file_cache`).
 
-What must not live here: what the values mean.
+This module does not interpret values.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ from recipes.errors import ClientError, CompactedError, StoreReplacedError, Unav
 logger = logging.getLogger("recipes._parts.mirror")
 
 CACHED_START_SECONDS = 2.0
-"""How long the first listing may take when there is an earlier state to begin with."""
+"""Timeout of the first listing when a cached state is available."""
 
 RECHECK_SECONDS_MAX = 5.0
-"""After an outage each mirror lists once more at a random moment within this time, so that not all do so at once."""
+"""Maximum jitter before the extra listing after an outage, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
-"""When the servers have another store, each mirror lists at a random moment within this time, for the same reason."""
+"""Maximum jitter before relisting after the store was replaced, for the same reason."""
 
 PROMPT_SECONDS = 0.5
-"""A watch that takes longer to begin after the listing has met an outage."""
+"""If the watch starts later than this after the listing, assume there was an outage."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change of a mirrored key.
+    """One change to a mirrored key.
 
     Attributes:
         key: The absolute key.
-        old: What it was, None if it did not exist.
-        new: What it is, None if it was deleted.
-        revision: The revision of the change; for the differences of a listing that of the listing, since they are to
-            be seen together.
+        old: The previous record, or None if the key did not exist.
+        new: The new record, or None if the key was deleted.
+        revision: The revision of the change. Changes from a relist all carry the listing's revision, so that they are
+            applied together.
     """
 
     key: bytes
@@ -65,16 +65,15 @@ class Change:
 
 
 class Mirror(WatchSink):
-    """The keys below a prefix, or a single key, in memory.
+    """An in-memory copy of the keys under a prefix, or of a single key.
 
     Args:
-        client: The client.
         key: The prefix, or the key.
-        on_change: Called on the loop with the changes of whole revisions; first with everything that is there, also
-            when that is nothing. Must not block.
-        on_failed: Called when the mirror ends because the servers refuse it.
+        on_change: Called on the loop with the changes of whole revisions. The first call has the initial state, even if
+            that is empty. Must not block.
+        on_failed: Called when the mirror stops because the server rejected a request.
         single: Mirror one key, not a prefix.
-        resumes: Follow again in a forked child. False where only the parent is to follow.
+        resumes: Whether to resume watching in a forked child.
     """
 
     def __init__(
@@ -107,7 +106,7 @@ class Mirror(WatchSink):
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Follow again in a forked child: the watch is the parent's."""
+        """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
         keep((self._subscription, self._relisting, self._rechecking))
         self._subscription = self._relisting = self._rechecking = None
         if self._begun and not self._closed:
@@ -121,24 +120,24 @@ class Mirror(WatchSink):
             self.relist()
 
     def wake(self) -> None:
-        """Follow again if this is a forked child where that has not begun; for whoever reads the mirror."""
+        """Resume watching if this is a forked child that has not done so yet. Called before reads."""
         notice_fork()
         if self._stale_since is not None:
             self._client._core.wake()
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the mirror has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the mirror lost contact with the cluster; 0 while connected."""
         if self._stale_since is None:
             return 0.0
         self.wake()
         return now() - self._stale_since
 
     def check_begun(self) -> None:
-        """Refuse to be read before the first listing: nothing is known, which is not the same as nothing being there.
+        """Reject reads before the first listing, because an unknown state is not an empty state.
 
         Raises:
-            RuntimeError: the mirror has not begun.
+            RuntimeError: the mirror has not started.
         """
         if not self._begun:
             what = to_text(self._key)
@@ -146,11 +145,11 @@ class Mirror(WatchSink):
         self.wake()
 
     async def start(self, cached: Snapshot | None = None, *, wait: bool = True) -> None:
-        """List and begin to follow.
+        """List the keys and start watching.
 
         Args:
-            cached: What to begin with if no server can be reached; then the listing is tried on in the background.
-            wait: False to begin with ``cached`` at once, when it is known that no server can be reached.
+            cached: The initial state if the cluster is unreachable. The listing is then retried in the background.
+            wait: False to use ``cached`` immediately, when the cluster is known to be unreachable.
 
         Raises:
             ClientError: the first listing failed.
@@ -162,11 +161,11 @@ class Mirror(WatchSink):
             if cached is None:
                 raise
             if wait:
-                what = f"a state {cached.age_seconds:.0f} s old" if cached.state else "nothing"
-                logger.warning("mirror of %r: %s; beginning with %s", self._key, str(error) or "no answer", what)
+                what = f"a cached state {cached.age_seconds:.0f} s old" if cached.state else "an empty state"
+                logger.warning("mirror of %r: %s; starting with %s", self._key, str(error) or "no response", what)
             self._begun = True
             self._stale_since = now() - cached.age_seconds
-            # The revision stays 0: nothing says that the servers that come back are at least as far.
+            # The revision stays 0: the cluster may come back at an older revision than the cache.
             self.state = dict(cached.state)
             self.relist()
             self._on_change([Change(key, None, kv, 0) for key, kv in cached.state.items()])
@@ -175,7 +174,7 @@ class Mirror(WatchSink):
             self.take_listing(state, revision, first=True)
 
     async def close(self) -> None:
-        """Stop following; the state stays as it is."""
+        """Stop watching. The state remains readable."""
         self._closed = True
         if self._subscription is not None:
             self._subscription.close()
@@ -186,44 +185,44 @@ class Mirror(WatchSink):
             await asyncio.wait(tasks)
 
     async def resync(self) -> None:
-        """List anew and tell the differences, as after a compaction; for those who trust nothing."""
+        """Force a relist and report the diff, as after a compaction."""
         await self._list_and_take()
 
     def relist(self, delay: float = 0.0) -> None:
-        """List anew in the background after so many seconds, until servers answer; for a mirror that has no watch."""
+        """Relist in the background after ``delay`` seconds, with retries. Only for a mirror that has no watch."""
         self._relisting = asyncio.get_running_loop().create_task(self._relist(delay))
 
     def cancel_recheck(self) -> None:
-        """Give up the listing that is due after an outage. The next resumption of the watch asks for another."""
+        """Cancel the pending post-outage listing. The next watch resumption schedules another."""
         if self._rechecking is not None:
             self._rechecking.cancel()
             self._rechecking = None
 
     async def _list_and_take(self) -> bool:
-        """List anew, take the listing, and return True, unless newer events came meanwhile.
+        """Relist, apply the listing and return True, unless newer events arrived in the meantime.
 
-        Listings are linearizable. One that is older than what was known when it began comes from another store.
+        Listings are linearizable, so one that is older than the revision known at its start comes from another store.
         """
         known = self.revision
         state, revision = await self._list()
         if self._closed or known <= revision < self.revision:
             return False
         if revision < known:
-            logger.warning("mirror of %r: the store began anew at revision %d, after %d", self._key, revision, known)
+            logger.warning("mirror of %r: the store went back to revision %d from %d", self._key, revision, known)
         self.take_listing(state, revision)
         return True
 
     async def _list(self) -> tuple[State, int]:
-        """Read everything as of one revision."""
+        """Read all keys at a single revision."""
         return await list_range(self._client.rpc, self._key, self._end)
 
     def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
-        """Replace the state by a listing, tell the differences, follow from there. Subclasses may extend it."""
+        """Replace the state with a listing, report the diff and watch from its revision. Subclasses may extend this."""
         old = self.state
         changes = [Change(key, old[key], None, revision) for key in old if key not in state]
         for key, new in state.items():
             before = old.get(key)
-            if before != new:  # the whole record: the revision alone says nothing if the store is another one
+            if before != new:  # compare whole records: revisions are meaningless if the store was replaced
                 changes.append(Change(key, before, new, revision))
         changes += self._interrupted(changes, state, revision)
         self._untold = [change.key for change in changes]
@@ -241,11 +240,11 @@ class Mirror(WatchSink):
         self._untold = ()
 
     def _interrupted(self, changes: list[Change], state: State, revision: int) -> list[Change]:
-        """Return again what was being told when this process was forked: who was told may have half of it."""
+        """Return the changes that were being reported during a fork; the listener may have applied only some."""
         told = {change.key for change in changes}
         return [Change(key, None, state.get(key), revision) for key in self._untold if key not in told]
 
-    # the watch's sink
+    # WatchSink
 
     def on_started(self, revision: int) -> None:
         self._stale_since = None
@@ -261,16 +260,16 @@ class Mirror(WatchSink):
             self._rechecking = asyncio.get_running_loop().create_task(self._recheck())
 
     async def _recheck(self) -> None:
-        """List once more after an outage.
+        """Relist once after an outage.
 
-        A watch that resumes exactly at the compacted revision misses the deletions of that revision on etcd before
-        3.4.34 and 3.5.16 (etcd #18089), and nothing would ever tell them again.
+        On etcd before 3.4.34 and 3.5.16, a watch that resumes exactly at the compact revision permanently misses the
+        deletions of that revision (etcd #18089).
         """
         try:
             await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
             await self.resync()
         except ClientError as error:
-            logger.info("mirror of %r: %s", self._key, error)  # out of touch again: the next resumption checks
+            logger.info("mirror of %r: %s", self._key, error)  # disconnected again: the next resumption rechecks
         finally:
             self._rechecking = None
 
@@ -300,7 +299,7 @@ class Mirror(WatchSink):
             return
         self.on_interrupted()
         if isinstance(error, CompactedError):
-            logger.info("mirror of %r: %s; listing anew", self._key, error)
+            logger.info("mirror of %r: %s; relisting", self._key, error)
             delay = random.random() * RELIST_SECONDS_MAX if isinstance(error, StoreReplacedError) else 0.0
             self.relist(delay)
             return
@@ -310,11 +309,11 @@ class Mirror(WatchSink):
         if self._on_failed is not None:
             self._on_failed(error)
         else:
-            logger.log(self.end_level, "mirror of %r ended: %s", self._key, error)
+            logger.log(self.end_level, "mirror of %r stopped: %s", self._key, error)
 
     @property
     def end_level(self) -> int:
-        """The level at which to log that the mirror ended: whoever closes the client means it."""
+        """The log level for a stopped mirror: DEBUG if the client was closed, since that is intentional."""
         return logging.DEBUG if self._client._core.watches.closed else logging.ERROR
 
     async def _relist(self, delay: float) -> None:

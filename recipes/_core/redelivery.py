@@ -1,4 +1,4 @@
-"""What queues, cron jobs and consumer groups share when a handler fails: the backoff, and oversized dead letters."""
+"""Retry backoff and oversized dead-letter detection, shared by queues, cron jobs and consumer groups."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RETRY_SECONDS_MAX = 3600.0
 
 
 def retry_seconds(first: float, tries: int) -> float:
-    """Return the delay after so many failed attempts.
+    """Return the delay after ``tries`` failed attempts.
 
     >>> [retry_seconds(5, tries) for tries in (1, 2, 3, 4, 9)]
     [5, 20, 80, 320, 3600.0]

@@ -1,4 +1,4 @@
-"""Waiting until a condition in the store holds: look, and if it does not hold, wait for a change and look again."""
+"""Waiting for a condition in the store: read, watch for a change, and read again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ logger = logging.getLogger("recipes._parts.wait_until")
 T = TypeVar("T")
 
 LOOK_SECONDS = 10.0
-"""How long a waiter trusts a silent watch before it polls with one read. Renewing its lease costs more."""
+"""Maximum interval between fallback reads while a watch is silent. This costs less than the lease keep-alives."""
 
 
 async def wait_until(
@@ -30,20 +30,19 @@ async def wait_until(
     timeout: float | timedelta | None,
     what: str,
 ) -> T:
-    """Wait until ``look()`` finds what it looks for. Outages are waited out.
+    """Wait until ``poll()`` returns a result, retrying through outages.
 
     Args:
-        client: The client.
-        look: Reads, and returns what it found, or None and the key whose next change is a reason to look again; and
-            the revision of the reading.
-        puts: Whether writes of that key are such a change.
-        deletes: Whether deletions are.
-        timeout: Seconds to wait; for ever when None.
-        what: What is the case for as long as it has to wait, for the message.
+        poll: Reads the store. Returns the result or None, the key to watch before polling again, and the revision of
+            the read.
+        puts: Whether a put of that key triggers a poll.
+        deletes: Whether a deletion triggers a poll.
+        timeout: Seconds to wait, or None to wait forever.
+        what: Describes the unmet condition, for the error message.
 
     Raises:
-        TimeoutError: ``look()`` found nothing in time.
-        ClientError: the servers refused.
+        TimeoutError: the timeout expired.
+        ClientError: the server rejected a request.
     """
     async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
         retry = Retry(logger, f"waiting, {what}", on=is_outage)
@@ -56,4 +55,4 @@ async def wait_until(
                 try:
                     await events.next(LOOK_SECONDS * random.uniform(0.5, 1))
                 except (CompactedError, TimeoutError):
-                    pass  # reasons to look too
+                    pass  # poll again in both cases

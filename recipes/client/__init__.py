@@ -1,4 +1,4 @@
-"""The asynchronous client: the typed surface in ``client``, the raw protocol in ``rpc``, failover in ``channel``."""
+"""The asynchronous client: the typed API in ``client``, the raw protocol in ``rpc``, failover in ``channel``."""
 
 from recipes.client.client import Client
 

@@ -1,4 +1,4 @@
-"""Users, roles and permissions, for the whole store: keys here are absolute, whatever the client's namespace."""
+"""Users, roles and permissions. They apply to the whole store, so keys here ignore the client's namespace."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _ACCESS = {number: access for access, number in _TYPES.items()}
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """What a role may do with a range of keys.
+    """A role's access to a range of keys.
 
     Attributes:
         access: ``read``, ``write`` or ``readwrite``.
-        key: The key, or the first of the range.
-        range_end: The first key that no longer belongs to the range; empty for a single key.
+        key: The key, or the start of the range.
+        range_end: The exclusive end of the range; empty for a single key.
     """
 
     access: Access
@@ -36,9 +36,9 @@ class Permission:
 
 
 class Auth:
-    """Manages who may do what; made by ``client.auth``.
+    """Authentication and role-based access control, available as ``client.auth``.
 
-    Before switching it on there must be a user ``root`` with the role ``root``. ::
+    A ``root`` user with the ``root`` role must exist before authentication is enabled. ::
 
         await kv.auth.add_user("root", "secret")
         await kv.auth.grant_role("root", "root")
@@ -51,15 +51,15 @@ class Auth:
         self._rpc = rpc.auth
 
     async def enable(self, *, timeout: float | timedelta | None = None) -> None:
-        """Let nobody in without a name from now on."""
+        """Enable authentication. Anonymous requests are rejected from then on."""
         await self._rpc.auth_enable(rpc_pb2.AuthEnableRequest(), timeout=timeout)
 
     async def disable(self, *, timeout: float | timedelta | None = None) -> None:
-        """Let everybody in again."""
+        """Disable authentication."""
         await self._rpc.auth_disable(rpc_pb2.AuthDisableRequest(), timeout=timeout)
 
     async def enabled(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether users have to authenticate."""
+        """Return whether authentication is enabled."""
         return (await self._rpc.auth_status(rpc_pb2.AuthStatusRequest(), timeout=timeout)).enabled
 
     async def add_user(
@@ -69,7 +69,7 @@ class Auth:
 
         Args:
             name: The name.
-            password: The password; None for a user who authenticates with a certificate alone.
+            password: The password, or None for a user who authenticates only by client certificate.
             timeout: Deadline in seconds.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
@@ -81,7 +81,7 @@ class Auth:
         await self._rpc.user_delete(rpc_pb2.AuthUserDeleteRequest(name=name), timeout=timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: float | timedelta | None = None) -> None:
-        """Give a user another password."""
+        """Change a user's password."""
         request = rpc_pb2.AuthUserChangePasswordRequest(name=name, password=password)
         await self._rpc.user_change_password(request, timeout=timeout)
 
@@ -94,11 +94,11 @@ class Auth:
         return tuple((await self._rpc.user_get(rpc_pb2.AuthUserGetRequest(name=user), timeout=timeout)).roles)
 
     async def grant_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
-        """Give a user a role."""
+        """Grant a role to a user."""
         await self._rpc.user_grant_role(rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role), timeout=timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
-        """Take a role from a user."""
+        """Revoke a role from a user."""
         await self._rpc.user_revoke_role(rpc_pb2.AuthUserRevokeRoleRequest(name=user, role=role), timeout=timeout)
 
     async def add_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
@@ -106,7 +106,7 @@ class Auth:
         await self._rpc.role_add(rpc_pb2.AuthRoleAddRequest(name=name), timeout=timeout)
 
     async def delete_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
-        """Delete a role, and take it from everybody who has it."""
+        """Delete a role and revoke it from all users."""
         await self._rpc.role_delete(rpc_pb2.AuthRoleDeleteRequest(role=name), timeout=timeout)
 
     async def roles(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
@@ -114,7 +114,7 @@ class Auth:
         return tuple((await self._rpc.role_list(rpc_pb2.AuthRoleListRequest(), timeout=timeout)).roles)
 
     async def permissions(self, role: str, *, timeout: float | timedelta | None = None) -> tuple[Permission, ...]:
-        """Return what a role may do."""
+        """Return a role's permissions."""
         response = await self._rpc.role_get(rpc_pb2.AuthRoleGetRequest(role=role), timeout=timeout)
         return tuple(Permission(_ACCESS[raw.permType], raw.key, raw.range_end) for raw in response.perm)
 
@@ -129,19 +129,19 @@ class Auth:
         from_key: bool = False,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Let a role read or write keys.
+        """Grant a role access to a key or range.
 
         Args:
             role: The role.
             access: ``read``, ``write`` or ``readwrite``.
             key: The key, prefix or start of the range.
-            prefix: All keys that begin with ``key``.
-            range_end: The first key that no longer belongs to the range.
-            from_key: All keys from ``key`` on.
+            prefix: Match all keys that start with ``key``.
+            range_end: The exclusive end of the range.
+            from_key: Match all keys greater than or equal to ``key``.
             timeout: Deadline in seconds.
         """
         if access not in _TYPES:
-            raise ValueError(f'access={access!r}: give "read", "write" or "readwrite"')
+            raise ValueError(f'access={access!r}: expected "read", "write" or "readwrite"')
         start, end = resolve(b"", key, prefix=prefix, range_end=range_end, from_key=from_key)
         permission = auth_pb2.Permission(permType=_TYPES[access], key=start, range_end=end)
         await self._rpc.role_grant_permission(
@@ -158,7 +158,7 @@ class Auth:
         from_key: bool = False,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Take back what was granted on exactly these keys; the arguments are those of :meth:`grant_permission`."""
+        """Revoke the permission granted on exactly this key or range. Arguments are as for :meth:`grant_permission`."""
         start, end = resolve(b"", key, prefix=prefix, range_end=range_end, from_key=from_key)
         request = rpc_pb2.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end)
         await self._rpc.role_revoke_permission(request, timeout=timeout)

@@ -1,10 +1,10 @@
-"""The library's own threads: two daemon threads with an event loop each, started when first needed.
+"""The library's two daemon threads, each with an event loop, started on first use.
 
-The *lease loop* only renews leases. No user code runs there, so nothing that an application blocks on can cost it a
-lock. The *background loop* runs the recipes of ``recipes.sync``. After a fork the child starts its own.
+The *lease loop* only renews leases. It runs no user code, so a blocked application cannot lose a lock. The *background
+loop* runs the recipes of ``recipes.sync``. A forked child starts its own threads.
 
-When the process ends, whoever asked for it is given a moment to put things in order. ``atexit`` tells of the end,
-except in children of ``multiprocessing`` and celery, which leave by ``os._exit``; these tell in ways of their own.
+At process exit, registered objects get a short time to clean up. ``atexit`` triggers this, except in children of
+``multiprocessing`` and Celery, which leave through ``os._exit`` and have their own hooks.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 CLEANUP_ROUNDS = 5
-"""How many times what still runs at the end of the process is cancelled."""
+"""How many times remaining tasks are cancelled at process exit."""
 
 STOP_SECONDS_MAX = 2.0
-"""How long the end of the process waits for what is put in order."""
+"""How long process exit waits for cleanup."""
 
 
 class Ending(Protocol):
-    """Something that has to be put in order before the process ends."""
+    """An object that must clean up before the process exits."""
 
     async def end(self) -> None:
-        """Do so; on the lease loop."""
+        """Clean up. Runs on the lease loop."""
         ...
 
 
 class _NoIdleThreads(ThreadPoolExecutor):
-    """Looks up names and writes files on threads that end with their job.
+    """An executor for DNS lookups and file writes whose threads exit after one job.
 
-    A child that was forked without Python's hooks would wait at its end, for ever, for an idle thread of its parent.
+    A child forked without Python's hooks would otherwise hang at exit, joining an idle thread of its parent.
     """
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -81,7 +81,7 @@ class _LoopThread:
                         from recipes.client.uwsgi_master import park_during_forks
 
                         park_during_forks(loop)
-                else:  # a signal's handler was faster, within this very thread
+                else:  # a signal handler on this thread started a loop first
                     loop.call_soon_threadsafe(loop.stop)
             return self.started[0]
 
@@ -129,19 +129,19 @@ def _is_uwsgi_master() -> bool:
 
 
 def post(function: Callable[[T], object], argument: T) -> None:
-    """Have ``function(argument)`` called on the background loop, if there still is one; for collectors."""
+    """Schedule ``function(argument)`` on the background loop, if it is still running. For finalizers."""
     started = _background.started
     if started is not None:
         try:
             started[0].call_soon_threadsafe(function, argument)
         except RuntimeError:
-            logger.debug("the background loop has ended")
+            logger.debug("the background loop has stopped")
 
 
 def on_background_thread() -> bool:
     """Return whether the caller runs on the background loop's thread."""
     started = _background.started
-    # A thread of a child may get the number, and so the identity, of the parent's background thread.
+    # A child's thread may reuse the ID, and thus the identity, of the parent's background thread.
     return started is not None and started[1] is threading.current_thread() and not is_fork_unnoticed()
 
 
@@ -157,12 +157,12 @@ async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P
 
 
 def process_ends() -> bool:
-    """Return whether the process is ending, and the background loop with it."""
+    """Return whether the process is exiting, which stops the background loop."""
     return _process_ends
 
 
 def end_with_process(thing: Ending) -> None:
-    """Have ``await thing.end()`` run when the process ends, if the thing still lives then."""
+    """Register ``thing.end()`` to run at process exit. Keeps only a weak reference."""
     _endings.add(thing)
     _arrange_end_of_child()
 
@@ -183,7 +183,7 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
     try:
         loop.run_forever()
         for _ in range(CLEANUP_ROUNDS):
-            # A task that is cancelled may begin another one, to give up what it holds.
+            # A cancelled task may start another one to release its resources.
             tasks = asyncio.all_tasks(loop)
             if not tasks:
                 break
@@ -195,7 +195,7 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _arrange_end_of_child() -> None:
-    """Have the end of a child told where ``atexit`` is not asked; to be called when the child runs its own code."""
+    """Install exit hooks for child processes that skip ``atexit``. Call this once the child runs its own code."""
     global _child_end_arranged
     processes, celery = sys.modules.get("multiprocessing.process"), sys.modules.get("celery.signals")
     is_child = _origin.is_parent or (processes is not None and processes.parent_process() is not None)
@@ -205,7 +205,7 @@ def _arrange_end_of_child() -> None:
     if processes is not None:
         from multiprocessing.util import Finalize
 
-        Finalize(None, _stop, exitpriority=0)  # after the application's own, which have higher ones
+        Finalize(None, _stop, exitpriority=0)  # after the application's finalizers, which have higher priority
     if celery is not None:
         celery.worker_process_shutdown.connect(_stop_with_celery, weak=False)
 
@@ -218,7 +218,7 @@ async def _end_all() -> None:
     things = list(_endings)
     for outcome in await asyncio.gather(*(thing.end() for thing in things), return_exceptions=True):
         if isinstance(outcome, Exception):
-            logger.warning("at the end of the process: %r", outcome)
+            logger.warning("cleanup at process exit failed: %r", outcome)
 
 
 @atexit.register
@@ -233,6 +233,6 @@ def _stop() -> None:
     try:
         ending.result(STOP_SECONDS_MAX)
     except TimeoutError:
-        logger.warning("the servers did not answer at the end of the process; what it held ends with its leases")
+        logger.warning("the cluster did not respond at process exit; held keys will expire with their leases")
     _background.stop()  # first: its cleanup may still wait for the lease loop
     _leases.stop()

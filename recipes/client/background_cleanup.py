@@ -1,7 +1,7 @@
-"""What a client still does for calls that have returned: taking back attempts, giving up what was held.
+"""Cleanup that outlives a call: undoing attempts and releasing resources.
 
-A call that is cancelled, or whose time has passed, does not wait for servers that are away. What remains to be done for
-it goes on here, and ends with the client at the latest; keys and leases that are left then end with their ttl.
+A call that is cancelled or times out does not wait for an unreachable cluster. Its cleanup continues here, at most
+until the client is closed. Any keys and leases left after that expire with their TTL.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from weakref import WeakSet
 logger = logging.getLogger("recipes.client.unfinished")
 
 CLOSE_SECONDS_MAX = 1.0
-"""How long closing the client waits for what is unfinished before it is cut off."""
+"""How long closing the client waits for cleanup tasks before cancelling them."""
 
 CUT_OFF = "the client was closed"
-"""The message of the cancellation that ends unfinished work, also what otherwise runs to its end."""
+"""The cancellation message that stops cleanup tasks, including shielded ones."""
 
 
 class Unfinished:
-    """The tasks that outlast the calls which began them."""
+    """Tasks that outlive the calls that started them."""
 
     __slots__ = ("_idle", "_tasks")
 
@@ -36,11 +36,10 @@ class Unfinished:
         return task in self._tasks
 
     def adopt(self, task: asyncio.Task[Any], *, idle: bool = False) -> None:
-        """Keep a task that nobody waits for any more; log its failure.
+        """Take ownership of a task that has no waiter, and log its failure.
 
         Args:
-            task: The task.
-            idle: It only watches for something that may never come: closing the client ends it at once.
+            idle: The task only watches for an event that may never come, so closing the client cancels it immediately.
         """
         self._tasks.add(task)
         if idle:
@@ -50,15 +49,15 @@ class Unfinished:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.warning("%s, which went on in the background, failed: %r", task.get_name(), error)
+            logger.warning("background task %s failed: %r", task.get_name(), error)
 
     async def close(self) -> None:
-        """End all of it: after a moment to end by itself it is cut off."""
+        """Give the tasks a short grace period, then cancel them."""
         if at_work := self._tasks.difference(self._idle):
             await asyncio.wait(at_work, timeout=CLOSE_SECONDS_MAX)
         left = list(self._tasks)
         for task in left:
-            logger.info("%s is cut off: %s", task.get_name(), CUT_OFF)
+            logger.info("cancelling %s: %s", task.get_name(), CUT_OFF)
             task.cancel(CUT_OFF)
         if left:
             await asyncio.wait(left, timeout=CLOSE_SECONDS_MAX)

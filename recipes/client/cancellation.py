@@ -1,18 +1,17 @@
-"""Calls that keep every limit of time, and nevertheless leave nothing behind.
+"""Cancellation-safe calls: they honour deadlines and clean up in the background.
 
-A write that is given up half-way leaves a key or a lease of which nobody knows; a caller whose time has passed cannot
-wait until the servers are back. So what a call of the recipes does runs in a task of its own:
+An interrupted write can orphan a key or a lease, but a caller whose deadline has expired cannot wait for the cluster to
+recover. So each recipe call runs in its own task:
 
-- :func:`opening` for what acquires, opens or joins, :func:`closing` for what releases, closes or leaves;
-- ``timeout=``, ``asyncio.timeout``, a cancellation and Ctrl-C take effect within :data:`CLEANUP_SECONDS`; without any
-  of them closing takes no longer than the client's timeout;
-- what is not undone by then is undone in the background, by a task that ends with the client
-  (:mod:`recipes.client.background_cleanup`); what even that cannot undo ends with the ttl of its lease.
+- :func:`opening` wraps acquire, open and join; :func:`closing` wraps release, close and leave;
+- ``timeout=``, ``asyncio.timeout``, cancellation and Ctrl-C take effect within :data:`CLEANUP_SECONDS`; otherwise
+  closing takes at most the client's timeout;
+- remaining cleanup continues in a background task until the client is closed
+  (:mod:`recipes.client.background_cleanup`); anything left after that expires with its lease.
 
-The public method of a recipe is ``return await opening(client, self._open())`` or ``await closing(client,
-self._close())``. Within ``_open`` and ``_close`` there is no hurry: steps that write run through
-:func:`~recipes.client.idempotent_writes.shielded`, and ``except`` and ``finally`` undo what was done, however long that
-takes. Both may be used within each other: each call undoes its own part.
+A recipe's public method is ``return await opening(client, self._open())`` or ``await closing(client, self._close())``.
+``_open`` and ``_close`` can ignore deadlines: writes go through :func:`~recipes.client.idempotent_writes.shielded`, and
+``except`` and ``finally`` undo them, however long that takes. Calls may nest; each undoes its own part.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ from recipes.client.client import Client
 T = TypeVar("T")
 
 CLEANUP_SECONDS = 0.3
-"""How long a cancelled call waits until it has left nothing behind: a round trip or two of servers that answer."""
+"""How long a cancelled call waits for its cleanup: one or two round trips to a healthy server."""
 
 hurried: ContextVar[bool] = ContextVar("recipes_hurried", default=False)
-"""Whether the caller's time has passed, where its task does not show that; see :func:`in_a_hurry`."""
+"""Whether the caller's deadline has expired although its task is not cancelled; see :func:`past_deadline`."""
 
 
 @contextmanager
 def in_a_hurry(hurry: bool = True) -> Iterator[None]:
-    """Have :func:`closing` wait no longer than :data:`CLEANUP_SECONDS` in the body: the caller's time has passed.
+    """Mark the caller's deadline as expired, so that :func:`closing` waits at most :data:`CLEANUP_SECONDS`.
 
-    A task that is being cancelled needs no such hint.
+    Not needed in a task that is being cancelled.
     """
     token = hurried.set(hurry or hurried.get())
     try:
@@ -48,7 +47,7 @@ def in_a_hurry(hurry: bool = True) -> Iterator[None]:
 
 
 def is_hurried() -> bool:
-    """Return whether the caller's time has passed."""
+    """Return whether the caller was cancelled or its deadline has expired."""
     caller = asyncio.current_task()
     return hurried.get() or (caller is not None and caller.cancelling() > 0)
 
@@ -56,16 +55,16 @@ def is_hurried() -> bool:
 async def opening(
     client: Client, work: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[Any, Any, object]] | None = None
 ) -> T:
-    """Run ``work``, which acquires or opens something, so that a limit on the caller's time is kept.
+    """Run ``work``, which acquires or opens a resource, while honouring the caller's deadline.
 
-    Without a cancellation this is ``await work``. A cancellation (``asyncio.timeout``, Ctrl-C) is passed on to
-    ``work``, which undoes what it did as if there were no hurry. The caller waits for that :data:`CLEANUP_SECONDS` at
-    most, which is enough while the servers answer; the rest goes on in the background, as long as the client is open.
+    Without cancellation this is ``await work``. A cancellation (``asyncio.timeout``, Ctrl-C) is forwarded to ``work``,
+    which undoes its effects with no deadline. The caller waits at most :data:`CLEANUP_SECONDS`, which is enough for a
+    healthy cluster. The rest continues in the background while the client is open.
 
     Args:
-        client: Whose work it is.
-        work: What to do; a cancellation ends it with nothing left behind.
-        undo: Takes back a result that came at the moment of the cancellation, so that nobody got it.
+        client: The client that owns the background cleanup.
+        work: The operation. It must clean up after itself when cancelled.
+        undo: Undoes a result that was never delivered because of the cancellation.
     """
     task = _start(work, "recipes-opening")
     try:
@@ -89,23 +88,23 @@ async def _take_back(task: asyncio.Task[T], undo: Callable[[T], Coroutine[Any, A
 
 
 async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: float | None = None) -> T | None:
-    """Run ``work``, which gives up or closes something, to its end, but do not keep the caller waiting for ever.
+    """Run ``work``, which releases or closes a resource, to completion without blocking the caller indefinitely.
 
-    The caller waits for as long as the client's timeout; if it is being cancelled, :data:`CLEANUP_SECONDS`. What is not
-    done then goes on in the background, as long as the client is open.
+    The caller waits up to the client's timeout, or :data:`CLEANUP_SECONDS` if it is being cancelled. The rest continues
+    in the background while the client is open.
 
     Args:
-        client: Whose work it is.
-        work: What to do. It is not cancelled with the caller.
-        seconds: What is left of the client's timeout, if the caller has used some of it.
+        client: The client that owns the background cleanup.
+        work: The operation. It is not cancelled with the caller.
+        seconds: The remainder of the client's timeout, if the caller has used part of it.
 
     Returns:
-        The result of ``work``; None when it goes on in the background, or cannot begin any more.
+        The result of ``work``, or None if it continues in the background or can no longer start.
     """
     caller = asyncio.current_task()
     is_cancelled = caller is not None and caller.cancelling() > 0
     if is_cancelled and caller in client._core.unfinished:
-        work.close()  # the client or the loop ends: nothing new is begun
+        work.close()  # the client or the loop is shutting down: start nothing new
         return None
     task = _start(work, "recipes-closing")
     if seconds is None:
@@ -122,7 +121,7 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
 
 
 async def _leave(client: Client, task: asyncio.Task[Any]) -> None:
-    """Give a task a moment to end, then leave it to the client; at once if the caller is cancelled again."""
+    """Wait briefly for a task, then hand it to the client. A second cancellation hands it over immediately."""
     try:
         await asyncio.wait({task}, timeout=CLEANUP_SECONDS)
     finally:

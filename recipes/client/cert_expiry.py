@@ -1,7 +1,7 @@
-"""How long the certificates of a server last, for ``kvctl endpoint status`` and the console.
+"""Server certificate expiry, for ``kvctl endpoint status`` and the console.
 
-Every server shows one certificate in its handshake. Of the others, for members and of authorities, kvserver tells in
-its metrics. The protocol has no place for it: tools take whatever stands among the errors of a status for an illness.
+Every server presents one certificate in its handshake. kvserver reports its peer and CA certificates in its metrics.
+The protocol has no field for this, and tools treat any entry in the ``errors`` of a status as a health failure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from recipes.client.tls import Tls
 logger = logging.getLogger("recipes.client.certificates")
 
 METRICS_BYTES_MAX = 8 << 20
-"""Some twenty times what a member has."""
+"""About twenty times the size of a member's metrics."""
 
 _SAMPLE = re.compile(rf'^{DAYS_LEFT_METRIC}{{flag="([a-z-]+)"}} (-?\d+(?:\.\d+)?)$', re.MULTILINE)
 
@@ -28,7 +28,7 @@ _SAMPLE = re.compile(rf'^{DAYS_LEFT_METRIC}{{flag="([a-z-]+)"}} (-?\d+(?:\.\d+)?
 def read_metrics(
     endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, handshake_only: bool = False
 ) -> tuple[bytes | None, str]:
-    """Return the certificate that a server shows, in DER form, and its metrics, as far as it tells. Blocks."""
+    """Return a server's DER certificate and its metrics, each if available. Blocking."""
     connection = (
         HTTPSConnection(endpoint.host, endpoint.port, timeout=timeout, context=tls or Tls().context())
         if endpoint.tls
@@ -44,13 +44,13 @@ def read_metrics(
                 connection.request("GET", "/metrics")
                 with connection.getresponse() as response:
                     text = response.read(METRICS_BYTES_MAX).decode("utf-8", "replace") if response.status == 200 else ""
-    except (OSError, HTTPException) as error:  # a port or a proxy for gRPC alone
-        logger.debug("%s does not tell of its certificates: %s", endpoint, error)
+    except (OSError, HTTPException) as error:  # a gRPC-only port or proxy
+        logger.debug("could not read the certificate expiry of %s: %s", endpoint, error)
     return shown, text
 
 
 def days_left(shown: bytes | None, metrics: str) -> dict[str, float]:
-    """Return the days left of the certificates that are worth a warning, by flag, from :func:`read_metrics`."""
+    """Return the days left, by flag, for certificates that expire soon, given the result of :func:`read_metrics`."""
     found = []
     if shown and (expiry := first_expiry(ssl.DER_cert_to_PEM_cert(shown).encode())):
         found.append(("cert-file", expiry.days_left(time.time())))

@@ -1,18 +1,18 @@
-"""A channel: calls over several endpoints, as if they were one server.
+"""A channel: RPCs with failover across several endpoints.
 
-One connection at a time carries everything (:mod:`recipes.client.connection_pool`); when it fails, or its server has no
-leader, the next endpoint is tried, after a jittered pause once every endpoint has failed. A channel belongs to the
-event loop on which it is first used; in a forked child it begins anew.
+One connection at a time carries all calls (:mod:`recipes.client.connection_pool`). When it fails or its server has no
+leader, the channel tries the next endpoint, with a jittered backoff once all have failed. A channel is bound to the
+event loop that first uses it, and is reset in a forked child.
 
-The rule for failures (the *unknown outcome* rule):
+The retry rule (the *unknown outcome* rule):
 
-- a request that surely did nothing (it never reached a server, or :mod:`recipes._base.error_classification` knows what
-  helps) is sent again until its deadline;
-- a request that only reads is sent again after any failure that says "not now", until its deadline;
-- a write that was sent and not answered is never sent again: :class:`~recipes.errors.OutcomeUnknownError`.
+- a request known to have had no effect (it never reached a server, or :mod:`recipes._base.error_classification` marks
+  the error as retryable) is retried until its deadline;
+- a read-only request is retried after any UNAVAILABLE error, until its deadline;
+- a write that was sent but got no response is never retried: :class:`~recipes.errors.OutcomeUnknownError`.
 
-``unary`` is hot: the path without failures makes no task, no timer of its own and no closure.
-What must not live here: messages and their meaning (``rpc``), watches (``watch``).
+``unary`` is hot: the success path creates no task, timer or closure. Message semantics belong in ``rpc``, and watches
+in ``watch``.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ from recipes.errors import (
 logger = logging.getLogger(__name__)
 
 RETRY_SECONDS_MAX = 0.5
-"""The longest pause of a call between two servers that cannot serve now: an election takes a second or two."""
+"""The maximum backoff between unavailable servers. An election takes a second or two."""
 
 HASTE_SECONDS_MIN = 1.0
-"""A call that was given less time than this says nothing about its server when the time has passed."""
+"""A call that times out with a shorter deadline than this does not count against its server."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 _TXN = b"/etcdserverpb.KV/Txn"
@@ -66,15 +66,15 @@ _TXN = b"/etcdserverpb.KV/Txn"
 Metadata = tuple[tuple[bytes, bytes], ...]
 
 _WITH_LEADER: Metadata = ((b"hasleader", b"true"),)
-"""A member without a leader refuses at once, instead of letting the call wait for its deadline."""
+"""Makes a member without a leader reject the call immediately instead of letting it time out."""
 
 
 class Channel:
-    """Calls and streams over the endpoints of a configuration.
+    """Unary calls and streams over the configured endpoints.
 
     Args:
-        config: Where the servers are and how to reach them.
-        rng: Chance for the pauses between attempts; tests give a seeded one.
+        config: The endpoints and connection settings.
+        rng: The source of backoff jitter; tests pass a seeded one.
     """
 
     __slots__ = (
@@ -124,26 +124,26 @@ class Channel:
         self._set_token(self.config.token)
 
     def after_fork(self) -> None:
-        """Begin anew in a forked child: the connections are the parent's."""
+        """Reset in a forked child; the connections belong to the parent."""
         if self._in_background:
             once_forgotten(self._resume_in_background)
         elif self._loop is not None:
             keep(asyncio.all_tasks(self._loop))  # collecting them would run their cleanup here
         self._pool.abandon()
-        self._rng.seed()  # else all children of a server pause in step
+        self._rng.seed()  # otherwise all workers of a prefork server retry in lockstep
         self._begin()
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:
-        """Have ``resume()`` called on the loop that the channel belongs to in this forked child.
+        """Schedule ``resume()`` on the channel's loop in this forked child. For use in ``after_fork()``.
 
-        That is at once where the channel lived on the process's background loop, as all of ``recipes.sync`` does; else
-        when a loop uses the channel first, or :meth:`wake` is called there. For use in ``after_fork()``.
+        It runs immediately if the channel lived on the background loop, as in ``recipes.sync``. Otherwise it runs when
+        a loop first uses the channel or calls :meth:`wake`.
         """
-        if resume not in self._resuming:  # this child's parent may have been forked a moment ago itself
+        if resume not in self._resuming:  # the parent may itself have just been forked
             self._resuming.append(resume)
 
     def wake(self) -> None:
-        """Resume what waits for a loop in a forked child, if a loop runs here."""
+        """In a forked child, run the pending resume callbacks if an event loop is running."""
         if self._resuming and not self._closed:
             try:
                 asyncio.get_running_loop()
@@ -157,18 +157,18 @@ class Channel:
 
     @property
     def connected_to(self) -> Endpoint | None:
-        """The endpoint in use, None while there is no connection."""
+        """The endpoint in use, or None if not connected."""
         server = self._pool.in_use
         return None if server is None or self._connection is None else server.endpoint
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed for good."""
+        """Whether the channel is closed."""
         return self._closed
 
     @property
     def open_on(self) -> asyncio.AbstractEventLoop | None:
-        """The loop on which it still has to be closed, None when there is nothing to close."""
+        """The loop on which the channel must be closed, or None if there is nothing to close."""
         return None if self._closed else self._loop
 
     # calls
@@ -181,18 +181,18 @@ class Channel:
         Args:
             path: ``/package.Service/Method``.
             message: The serialized request.
-            timeout: Deadline in seconds; the channel's default when None.
-            read_only: The request changes nothing, so it may be repeated.
-            local: One member alone can answer it, with a leader or without.
+            timeout: Deadline in seconds. Defaults to the channel's timeout.
+            read_only: The request changes nothing, so it can be retried.
+            local: A single member can serve the request, even without a leader.
 
         Returns:
-            The serialized answer.
+            The serialized response.
 
         Raises:
-            OutcomeUnknownError: a write was sent and its answer lost.
-            UnavailableError: no server could be reached in time.
-            DeadlineExceededError: a read was not answered in time.
-            ClientError: the server refused; code and text are its own.
+            OutcomeUnknownError: a write was sent but its response was lost.
+            UnavailableError: no server was reachable in time.
+            DeadlineExceededError: a read got no response in time.
+            ClientError: the server rejected the request; the code and message are the server's.
         """
         connection = self._connection
         if timeout is None:
@@ -216,7 +216,7 @@ class Channel:
     async def _unary_slowly(
         self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
     ) -> bytes:
-        """Call while connecting, failing over and pausing, until the deadline."""
+        """The slow path: connect, fail over and back off until the deadline."""
         deadline = time.monotonic() + timeout
         attempt = 0
         while True:
@@ -244,18 +244,18 @@ class Channel:
     def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
         if self._several:
             call.request = (path, message)
-        call.runs_to_end = path == _TXN  # early releases of etcd 3.5 die when a txn of reads is cancelled (etcd #14110)
+        call.runs_to_end = path == _TXN  # early etcd 3.5 releases crash when a read-only txn is cancelled (etcd #14110)
 
     async def stream(self, path: bytes, *, timeout: float | None = None, local: bool = False) -> ClientStream:
-        """Open a stream; it lives on one connection and ends with it.
+        """Open a stream. It is bound to one connection and ends with it.
 
         Args:
             path: ``/package.Service/Method``.
-            timeout: How long to wait for a connection; the channel's default when None.
-            local: One member alone can serve it, with a leader or without.
+            timeout: Seconds to wait for a connection. Defaults to the channel's timeout.
+            local: A single member can serve the stream, even without a leader.
 
         Raises:
-            ClientError: the servers refuse name or password, or none can be reached.
+            ClientError: the credentials were rejected, or no server is reachable.
         """
         if timeout is None:
             timeout = self._timeout
@@ -267,10 +267,10 @@ class Channel:
         return connection.stream(path, metadata=self._local_metadata if local else self._metadata)
 
     def stream_failed(self, stream: ClientStream, error: GrpcError) -> bool:
-        """Have the next stream go to another server, or carry a fresh token, as the end of this one demands.
+        """Handle a stream's failure: make the next stream use another server or a new token, as the error requires.
 
         Returns:
-            Whether one of the two may help.
+            Whether a retry may succeed.
         """
         if error.code == Code.UNAUTHENTICATED or wants_login(error.message, had_token=self._token is not None):
             return self.doubt_token()
@@ -279,19 +279,17 @@ class Channel:
         if isinstance(stream.machine, GrpcConnection):
             self._leave(stream.machine, error.message)
         if self._is_lone_learner(error.message):
-            logger.warning(
-                "%s is a learner: give the client the addresses of the other members", *self.config.endpoints
-            )
+            logger.warning("%s is a learner: add the other members to the client's endpoints", *self.config.endpoints)
             return False
         return True
 
     async def ask_on_stream(self, path: bytes, message: bytes) -> bytes | None:
-        """Send a request that may be repeated on a stream of its own, and return the first answer.
+        """Send an idempotent request on a new stream and return the first response.
 
-        The caller sets the deadline.
+        The caller enforces the deadline.
 
         Raises:
-            ClientError: the servers refuse, or none can be reached.
+            ClientError: the request was rejected, or no server is reachable.
         """
         failures = 0
         while True:
@@ -318,16 +316,16 @@ class Channel:
         read_only: bool,
         request: tuple[bytes, bytes],
     ) -> None:
-        """Leave the server, or renew the token, as a failed call demands; return when the call may be made again.
+        """Fail over or renew the token after a failed call. Returns only if the call can be retried.
 
         Raises:
-            ClientError: the call may not be made again.
+            ClientError: the call must not be retried.
         """
         code, message = error.code, error.message
         if self.config.user is not None:
             sent = dict(metadata).get(b"token")
             if wants_login(message, had_token=sent is not None):
-                # The server refused before doing anything. Perhaps another call has got a fresh token meanwhile.
+                # The request was rejected before it had any effect. Another call may already have renewed the token.
                 if sent == self._token:
                     await self._renew_token(connection)
                 if sent != self._token or connection is not self._connection:
@@ -362,10 +360,10 @@ class Channel:
     # connections
 
     async def connection(self, timeout: float) -> GrpcConnection:
-        """Return an open connection, connecting to the next endpoint that works.
+        """Return an open connection, connecting to the next working endpoint if needed.
 
         Raises:
-            UnavailableError: none could be reached in time.
+            UnavailableError: no endpoint was reachable in time.
         """
         self._check_usable()
         deadline = time.monotonic() + timeout
@@ -394,7 +392,7 @@ class Channel:
                 raise error
 
     async def _connect(self) -> GrpcConnection:
-        """Try every endpoint once; a pause first when the last round failed."""
+        """Try every endpoint once, after a backoff if the last round failed."""
         try:
             if self._rounds_failed:
                 await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng))
@@ -419,26 +417,26 @@ class Channel:
     def _leave(self, connection: GrpcConnection, reason: str, *, silent: bool = False) -> None:
         """Stop using a connection; the next call goes to the next endpoint."""
         if self._connection is connection:
-            logger.info("leaving %s: %s", self.connected_to, reason)
+            logger.info("failing over from %s: %s", self.connected_to, reason)
             self._connection = None
             self._health_check.stop()
         self._pool.leave(connection, silent=silent)
 
     def _fell_silent(self, connection: GrpcConnection) -> None:
-        self._leave(connection, "it does not answer", silent=True)
+        self._leave(connection, "it is not responding", silent=True)
 
     def leave(self, reason: str) -> None:
-        """Give up the present connection, which seems dead; the next call goes to the next endpoint."""
+        """Abandon the current connection, which appears dead; the next call goes to the next endpoint."""
         if self._connection is not None:
             self._leave(self._connection, reason, silent=True)
 
     def drop(self) -> None:
-        """Cut the present connection hard, as a network failure would; for tests."""
+        """Abort the current connection to simulate a network failure in tests."""
         if self._connection is not None:
             self._connection.abort()
 
     async def close(self) -> None:
-        """Close every connection; calls under way fail."""
+        """Close all connections; calls in flight fail."""
         if self._closed:
             return
         self._closed = True
@@ -464,7 +462,7 @@ class Channel:
                 resume()
         elif self._loop is not loop:
             raise RuntimeError(
-                "the client belongs to another event loop: make one client per loop, or use recipes.sync from threads"
+                "the client belongs to another event loop: create one client per loop, or use recipes.sync from threads"
             )
 
     # authentication
@@ -474,7 +472,7 @@ class Channel:
             await self._authenticate(connection)
 
     async def _renew_token(self, connection: GrpcConnection) -> None:
-        """Get a fresh token; callers that come meanwhile share it."""
+        """Get a new token; concurrent callers share one request."""
         if self._authenticating is None or self._authenticating.done():
             self._authenticating = asyncio.ensure_future(self._authenticate_again(connection))
             self._authenticating.add_done_callback(_mark_retrieved)
@@ -484,17 +482,17 @@ class Channel:
         try:
             await self._authenticate(connection)
         except GrpcError:
-            self._set_token(None)  # the next connection brings one
-            self._leave(connection, "no fresh token from it")
+            self._set_token(None)  # the next connection authenticates again
+            self._leave(connection, "could not renew the auth token")
         finally:
             self._authenticating = None
 
     async def _authenticate(self, connection: GrpcConnection) -> None:
-        """Trade name and password for a token, which every later call carries.
+        """Exchange the credentials for a token, which is sent with every later call.
 
         Raises:
-            ClientError: the servers refuse name or password.
-            GrpcError: this server cannot tell now.
+            ClientError: the credentials were rejected.
+            GrpcError: this server cannot authenticate right now.
         """
         request = rpc_pb2.AuthenticateRequest(name=self.config.user or "", password=self.config.password)
         try:
@@ -506,7 +504,7 @@ class Channel:
             )
         except GrpcError as error:
             if error.message == AUTH_DISABLED_TEXT:
-                self._set_token(None)  # as etcd's own client: no token is needed, until one is
+                self._set_token(None)  # like etcd's client: send no token until one is required
                 return
             code = protocol_code(error.code, error.message)
             passes = code == Code.RESOURCE_EXHAUSTED or wants_other_member(error.message)
@@ -522,12 +520,12 @@ class Channel:
         self._metadata: Metadata = _WITH_LEADER + self._local_metadata
 
     def doubt_token(self) -> bool:
-        """Log in again before the next stream is opened; return False if there is no user to log in as."""
+        """Reauthenticate before the next stream is opened. Return False if no user is configured."""
         self._token_refused = self.config.user is not None
         return self._token_refused
 
 
 def _mark_retrieved(task: asyncio.Task[GrpcConnection] | asyncio.Task[None]) -> None:
-    """Keep asyncio from reporting a failure for which every waiter has left."""
+    """Suppress asyncio's "exception was never retrieved" log when all waiters have left."""
     if not task.cancelled():
         task.exception()

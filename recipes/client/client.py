@@ -1,8 +1,8 @@
-"""The client: reads, writes, txns, watches and leases over several endpoints, below a namespace.
+"""The client: namespaced reads, writes, txns, watches and leases, with failover across endpoints.
 
-A client belongs to one event loop. Failures follow the rule of :mod:`recipes.client.channel`: what surely did not
-happen, or only reads, is tried again until the deadline; a write of unknown outcome raises
-:class:`~recipes.errors.OutcomeUnknownError` and is never repeated behind the caller's back.
+A client is bound to one event loop. It follows the retry rule of :mod:`recipes.client.channel`: reads, and requests
+known to have had no effect, are retried until the deadline. A write with an unknown outcome raises
+:class:`~recipes.errors.OutcomeUnknownError` and is never retried automatically.
 """
 
 from __future__ import annotations
@@ -44,23 +44,23 @@ if TYPE_CHECKING:
     from recipes.client.maintenance import Maintenance
 
 PAGE_KEYS = 1000
-"""Keys a page of :meth:`Client.scan`."""
+"""The default page size of :meth:`Client.scan`."""
 
 
 class Client:
-    """A client of an etcd v3 cluster.
+    """A client for an etcd v3 cluster.
 
     Args:
-        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, or a sequence of these; name every member.
-        namespace: Put in front of every key, and taken off in results.
-        timeout: Deadline in seconds of a call that names none.
-        dial_timeout: How long connecting to one endpoint may take, in seconds.
-        tls: :class:`~recipes.client.tls.Tls` with the paths of your certificates, or a context of your own; without
-            one, addresses with ``https://`` use the system's trust.
-        user: Name to authenticate with.
+        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, or a sequence of these. List every member.
+        namespace: A prefix added to every key and stripped from results.
+        timeout: The default deadline for each call, in seconds.
+        dial_timeout: The connect timeout for each endpoint, in seconds.
+        tls: A :class:`~recipes.client.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By default,
+            ``https://`` endpoints are verified against the system trust store.
+        user: The user name to authenticate with.
         password: The user's password.
 
-    It connects at the first call. Use it as an async context manager, or ``await close()`` it.
+    The client connects on the first call. Use it as an async context manager, or call ``await close()``.
 
     ::
 
@@ -108,19 +108,19 @@ class Client:
         namespace: str | bytes = "",
         timeout: float | timedelta | None = None,
     ) -> Client:
-        """Return a client for the servers that the environment names, as for etcdctl and ``kvctl``.
+        """Create a client from the environment variables that etcdctl and ``kvctl`` use.
 
-        ``ETCDCTL_ENDPOINTS``, ``_CACERT``, ``_CERT``, ``_KEY``, ``_USER``, ``_PASSWORD``, ``_DIAL_TIMEOUT``,
-        ``_COMMAND_TIMEOUT``, ``_INSECURE_TRANSPORT`` and ``_INSECURE_SKIP_TLS_VERIFY`` count; variables that begin with
-        ``KVCTL_`` come first.
+        Reads ``ETCDCTL_ENDPOINTS``, ``_CACERT``, ``_CERT``, ``_KEY``, ``_USER``, ``_PASSWORD``, ``_DIAL_TIMEOUT``,
+        ``_COMMAND_TIMEOUT``, ``_INSECURE_TRANSPORT`` and ``_INSECURE_SKIP_TLS_VERIFY``. The same variables with the
+        prefix ``KVCTL_`` take precedence.
 
         Args:
-            environ: The variables; those of the process when None.
-            namespace: Put in front of every key, and taken off in results.
-            timeout: Deadline in seconds of a call that names none; ``ETCDCTL_COMMAND_TIMEOUT`` or 5 when None.
+            environ: The variables. Defaults to ``os.environ``.
+            namespace: A prefix added to every key and stripped from results.
+            timeout: The default deadline for each call, in seconds. Defaults to ``ETCDCTL_COMMAND_TIMEOUT``, or 5.
 
         Raises:
-            ValueError: a value does not fit, or is not supported; the message names the variable.
+            ValueError: a value is invalid or unsupported; the message names the variable.
         """
         from recipes.client.environment import config_of
 
@@ -129,29 +129,29 @@ class Client:
 
     @property
     def namespace(self) -> bytes:
-        """What stands in front of every key."""
+        """The prefix added to every key."""
         return self._prefix
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The servers."""
+        """The configured endpoints."""
         return self._core.config.endpoints
 
     @property
     def connected_to(self) -> Endpoint | None:
-        """The server that calls go to now, None while there is no connection."""
+        """The endpoint currently in use, or None if not connected."""
         return self._channel.connected_to
 
     @property
     def maintenance(self) -> Maintenance:
-        """What operators do: status, defragmentation, snapshots, alarms."""
+        """The maintenance API: status, defragmentation, snapshots and alarms."""
         from recipes.client.maintenance import Maintenance
 
         return Maintenance(self._core.config, self._channel)
 
     @property
     def cluster(self) -> Cluster:
-        """The members of the cluster."""
+        """The cluster membership API."""
         from recipes.client.cluster import Cluster
 
         return Cluster(self.rpc)
@@ -164,9 +164,9 @@ class Client:
         return Auth(self.rpc)
 
     def namespaced(self, prefix: str | bytes) -> Client:
-        """Return a client below ``prefix`` (below this one's namespace) that shares this one's connection.
+        """Return a client whose namespace is this one's plus ``prefix``.
 
-        Closing either closes both.
+        The two clients share a connection, so closing either closes both.
         """
         return Client(namespace=self._prefix + to_bytes(prefix), _core=self._core)
 
@@ -184,21 +184,21 @@ class Client:
 
         Args:
             key: The key.
-            revision: Read as of this revision, 0 for the newest.
-            serializable: Let one member answer from what it has: faster, works without a leader, perhaps stale. After
-                a failover such a read may show an older state than the one before; other reads never go back.
+            revision: The revision to read at, or 0 for the latest.
+            serializable: Read from one member's local state. This is faster and works without a leader, but may be
+                stale, and may go back in time after a failover. Reads are linearizable by default.
             timeout: Deadline in seconds.
 
         Returns:
-            The key-value, None when there is no such key.
+            The key-value, or None if the key does not exist.
 
         Raises:
-            CompactedError: ``revision`` is too old.
+            CompactedError: ``revision`` has been compacted.
             ClientError: the call failed.
         """
         raw = self._prefix + to_bytes(key)
         if not raw:
-            raise ValueError("the key is empty: give a key, or use range(prefix=True) for all keys")
+            raise ValueError("the key is empty: pass a key, or use range(prefix=True) for all keys")
         request = rpc_pb2.RangeRequest(key=raw, revision=revision, serializable=serializable)
         response = await self._range(request, timeout=timeout, local=serializable)
         return KeyValue(response.kvs[0], self._cut) if response.kvs else None
@@ -223,9 +223,9 @@ class Client:
         max_create_revision: int = 0,
         timeout: float | timedelta | None = None,
     ) -> RangeResult:
-        """Read a range of keys in one answer; the arguments are those of :class:`~recipes.client.txn.Get`.
+        """Read a range of keys in one response. Arguments are as for :class:`~recipes.client.txn.Get`.
 
-        For big ranges use :meth:`scan`.
+        Use :meth:`scan` for large ranges.
         """
         get = Get(
             key,
@@ -255,16 +255,16 @@ class Client:
         page_keys: int = PAGE_KEYS,
         timeout: float | timedelta | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over all keys below a prefix in key order, as of one revision, a page a call.
+        """Iterate over the keys under a prefix in key order, at a single revision, with one request per page.
 
         Args:
-            prefix: What the keys begin with; empty for all keys of the namespace.
-            revision: As of this revision; the newest when 0.
-            page_keys: Keys a page.
-            timeout: Deadline of each page in seconds.
+            prefix: The key prefix; empty for the whole namespace.
+            revision: The revision to read at, or 0 for the latest.
+            page_keys: The number of keys per page.
+            timeout: Deadline for each page, in seconds.
 
         Raises:
-            CompactedError: the revision was compacted meanwhile.
+            CompactedError: the revision was compacted during the scan.
         """
         key, end = resolve(self._prefix, prefix, prefix=True)
         while True:
@@ -290,14 +290,14 @@ class Client:
 
         Args:
             key: The key.
-            value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
-            lease: What keeps the key alive: a lease id or a session; None for a key that stays.
-            previous: Return what the key held before.
+            value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
+            lease: A lease ID or session to attach the key to. Without one, the key does not expire.
+            previous: Also return the previous key-value.
             timeout: Deadline in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
-            OutcomeUnknownError: the answer was lost; the write may have happened.
+            LeaseNotFoundError: the lease does not exist.
+            OutcomeUnknownError: the response was lost; the write may have been applied.
         """
         raw = self._prefix + to_bytes(key)
         if not raw:
@@ -317,10 +317,10 @@ class Client:
         previous: bool = False,
         timeout: float | timedelta | None = None,
     ) -> DeleteResult:
-        """Delete a key or a range; the arguments are those of :class:`~recipes.client.txn.Delete`.
+        """Delete a key or a range. Arguments are as for :class:`~recipes.client.txn.Delete`.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; the deletion may have happened.
+            OutcomeUnknownError: the response was lost; the delete may have been applied.
         """
         request = Delete(key, prefix, range_end, from_key, previous).message(self._prefix)
         return DeleteResult(await self.rpc.kv.delete_range(request, timeout=timeout), self._cut)
@@ -333,19 +333,19 @@ class Client:
         *,
         timeout: float | timedelta | None = None,
     ) -> TxnResult:
-        """Check conditions, and run operations that depend on the outcome, as one step.
+        """Run a transaction: atomically evaluate conditions and execute one of two branches.
 
         Args:
-            when: Conditions; all must hold. None means "always".
-            then: What runs when they hold.
-            otherwise: What runs when not.
+            when: Conditions that must all be true. An empty list is always true.
+            then: The operations to run if they are.
+            otherwise: The operations to run if not.
             timeout: Deadline in seconds.
 
         Returns:
-            Whether they held (the result is true then), and the result of each operation.
+            The result of each operation, in an object that is truthy if the conditions were true.
 
         Raises:
-            OutcomeUnknownError: the answer was lost, and the txn could have written.
+            OutcomeUnknownError: the response was lost; the txn's writes may have been applied.
 
         ::
 
@@ -358,15 +358,15 @@ class Client:
         return TxnResult(response, self._cut)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:
-        """Forget history below ``revision``; for the whole store, whatever the namespace.
+        """Discard the history before ``revision``. This affects the whole store, regardless of namespace.
 
         Args:
             revision: The oldest revision that stays readable.
-            physical: Wait until the space is free.
+            physical: Wait until the old revisions are physically removed.
             timeout: Deadline in seconds.
 
         Raises:
-            CompactedError: it was compacted to there already.
+            CompactedError: the revision has already been compacted.
         """
         await self.rpc.kv.compact(rpc_pb2.CompactionRequest(revision=revision, physical=physical), timeout=timeout)
 
@@ -385,25 +385,25 @@ class Client:
         deletes: bool = True,
         progress: bool = False,
     ) -> Watcher:
-        """Follow the changes of a key or a range.
+        """Watch a key or a range for changes.
 
-        The watch survives lost connections and failovers: it resumes after the last event it delivered, with no gap and
-        nothing twice.
+        The watch survives disconnects and failovers. It resumes after the last delivered event, with no gaps or
+        duplicates.
 
         Args:
             key: The key, prefix or start of the range.
-            prefix: All keys that begin with ``key``.
-            range_end: The first key that no longer belongs to the range.
-            from_key: All keys from ``key`` on.
-            start_revision: The first revision wanted; 0 for changes from now on.
-            previous: Carry in each event what was there before.
-            puts: Tell writes.
-            deletes: Tell deletions.
-            progress: Let an idle watch keep up with the store's revision, so that compaction does not catch it.
+            prefix: Match all keys that start with ``key``.
+            range_end: The exclusive end of the range.
+            from_key: Match all keys greater than or equal to ``key``.
+            start_revision: The first revision to deliver, or 0 to start from now.
+            previous: Include the previous key-value in each event.
+            puts: Deliver put events.
+            deletes: Deliver delete events.
+            progress: Request progress notifications, so that an idle watch does not fall behind compaction.
 
         Returns:
-            An async iterator of :class:`~recipes.client.types.WatchEvent`. Reading it raises
-            :class:`~recipes.errors.CompactedError` when history it needs was compacted.
+            An async iterator of :class:`~recipes.client.types.WatchEvent`. Iterating raises
+            :class:`~recipes.errors.CompactedError` if undelivered events were compacted.
         """
         start, end = resolve(self._prefix, key, prefix=prefix, range_end=range_end, from_key=from_key)
         spec = WatchSpec(start, end, previous, puts, deletes, progress)
@@ -414,15 +414,15 @@ class Client:
     async def grant_lease(
         self, ttl: int | timedelta, *, lease_id: int = 0, timeout: float | timedelta | None = None
     ) -> int:
-        """Make a lease that nobody keeps alive; see :class:`~recipes.client.session.Session` for one that is.
+        """Grant a lease without keeping it alive. Use :class:`~recipes.client.session.Session` for automatic renewal.
 
         Args:
-            ttl: Seconds it lives.
-            lease_id: Its id; the server chooses one when 0.
+            ttl: The time to live, in seconds.
+            lease_id: The lease ID, or 0 to let the server choose.
             timeout: Deadline in seconds.
 
         Returns:
-            The lease's id.
+            The lease ID.
         """
         if isinstance(ttl, timedelta):
             ttl = whole_seconds("ttl", ttl)
@@ -430,10 +430,10 @@ class Client:
         return response.ID
 
     async def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
-        """End a lease now; its keys are deleted.
+        """Revoke a lease, which deletes its keys.
 
         Raises:
-            LeaseNotFoundError: there is no such lease (any more).
+            LeaseNotFoundError: the lease does not exist.
         """
         await self.rpc.lease.revoke(rpc_pb2.LeaseRevokeRequest(ID=lease_id_of(lease)), timeout=timeout)
 
@@ -441,10 +441,10 @@ class Client:
         """Renew a lease once.
 
         Returns:
-            The seconds it lives from now.
+            The new TTL, in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
+            LeaseNotFoundError: the lease does not exist.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)).SerializeToString()
         async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else in_seconds(timeout)):
@@ -455,10 +455,10 @@ class Client:
         return response.TTL
 
     async def lease_ttl(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
-        """Return the seconds a lease has left.
+        """Return a lease's remaining TTL, in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
+            LeaseNotFoundError: the lease does not exist.
         """
         request = rpc_pb2.LeaseTimeToLiveRequest(ID=lease_id_of(lease))
         response = await self.rpc.lease.time_to_live(request, timeout=timeout)
@@ -467,14 +467,14 @@ class Client:
         return response.TTL
 
     async def leases(self, *, timeout: float | timedelta | None = None) -> tuple[int, ...]:
-        """Return the ids of all leases of the store."""
+        """Return the IDs of all leases in the store."""
         response = await self.rpc.lease.leases(rpc_pb2.LeaseLeasesRequest(), timeout=timeout)
         return tuple(lease.ID for lease in response.leases)
 
-    # life
+    # lifecycle
 
     async def close(self) -> None:
-        """Close the connection, end the watches; sessions that are still open are left to expire."""
+        """Close the connection and all watches. Sessions that are still open are left to expire."""
         await self._core.close()
 
     async def __aenter__(self) -> Client:
@@ -487,15 +487,15 @@ class Client:
 
     @property
     def _inner(self) -> NoReturn:
-        """What a recipe of ``recipes.sync`` looks for in its client; the two kinds are easily mixed up."""
-        raise TypeError("recipes.sync takes a client of its own: from recipes.sync import Client")
+        """Raise a helpful error if a ``recipes.sync`` recipe is given this asynchronous client."""
+        raise TypeError("recipes.sync needs a blocking client: from recipes.sync import Client")
 
     def __repr__(self) -> str:
         return f"Client({', '.join(map(str, self.endpoints))!r}, namespace={self._prefix!r})"
 
 
 def _new_core(config: ChannelConfig) -> Core:
-    """Return the connections of a client. Who only imports a recipe has not loaded what they are made of."""
+    """Create a client's shared state. The import is lazy, so importing a recipe does not load the network stack."""
     from recipes.client.core import Core
 
     return Core(config, random.Random())

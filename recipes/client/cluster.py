@@ -1,4 +1,4 @@
-"""The members of the cluster: who belongs to it, and changing that."""
+"""Cluster membership: list, add, remove, update and promote members."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class Member:
     """One member of the cluster.
 
     Attributes:
-        id: Its id; tools show it as hexadecimal digits.
-        name: Its name, empty until it has started for the first time.
-        peer_urls: Where the other members reach it.
-        client_urls: Where clients reach it.
-        is_learner: It receives the log but does not vote yet.
+        id: The member ID; tools display it in hexadecimal.
+        name: The member's name; empty until it has started for the first time.
+        peer_urls: The URLs for peer traffic.
+        client_urls: The URLs for client traffic.
+        is_learner: Whether the member replicates the log without voting.
     """
 
     id: int
@@ -30,10 +30,10 @@ class Member:
 
 
 class Cluster:
-    """Reads and changes the membership; made by ``client.cluster``.
+    """The cluster membership API, available as ``client.cluster``.
 
-    One change at a time, by the book: a new member is added first and started then; as a learner it cannot slow the
-    others down until it has caught up and is promoted.
+    Make one change at a time, and add a new member before starting it. Adding it as a learner keeps it from slowing
+    down the cluster until it has caught up and is promoted.
     """
 
     def __init__(self, rpc: Rpc) -> None:
@@ -47,15 +47,15 @@ class Cluster:
     async def add_member(
         self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | timedelta | None = None
     ) -> Member:
-        """Add a member; start it afterwards, with ``--initial-cluster-state existing``.
+        """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
 
         Args:
-            peer_urls: Where the others will reach it.
-            learner: Add it without a vote; :meth:`promote_member` gives it one.
+            peer_urls: The new member's peer URLs.
+            learner: Add it as a non-voting learner; see :meth:`promote_member`.
             timeout: Deadline in seconds.
 
         Returns:
-            The member, with the id it was given.
+            The new member, with its assigned ID.
         """
         request = rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
         response = await self._rpc.member_add(request, timeout=timeout)
@@ -64,21 +64,21 @@ class Cluster:
     async def remove_member(
         self, member: int | Member, *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
-        """Remove a member for good, and return the members that are left."""
+        """Remove a member permanently and return the remaining members."""
         response = await self._rpc.member_remove(rpc_pb2.MemberRemoveRequest(ID=_id(member)), timeout=timeout)
         return _members(response.members)
 
     async def update_member(
         self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
-        """Change where the others reach a member, and return the members."""
+        """Update a member's peer URLs and return all members."""
         request = rpc_pb2.MemberUpdateRequest(ID=_id(member), peerURLs=_urls(peer_urls))
         return _members((await self._rpc.member_update(request, timeout=timeout)).members)
 
     async def promote_member(
         self, member: int | Member, *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
-        """Give a learner that has caught up its vote, and return the members."""
+        """Promote a learner that has caught up to a voting member, and return all members."""
         response = await self._rpc.member_promote(rpc_pb2.MemberPromoteRequest(ID=_id(member)), timeout=timeout)
         return _members(response.members)
 

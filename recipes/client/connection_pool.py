@@ -1,15 +1,14 @@
-"""The connections of a channel, one an endpoint at most, and the choice between them.
+"""A channel's connections, at most one per endpoint, and endpoint selection.
 
-One connection carries everything until it is left; then the most promising endpoint is next: one that has not failed
-lately, else the one that failed longest ago. The time for which one is avoided doubles with each failure. A connection
-that was left stays open for the calls under way on it, and is used again when its endpoint is chosen again, unless it
-fell silent.
+One connection carries all calls until the channel fails over. The next endpoint is one that has not failed recently, or
+else the one whose failure is oldest. A failed endpoint is avoided with exponential backoff. The old connection stays
+open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding.
 
-Connecting: the endpoints are tried in that order, each a moment after the one before or as soon as that one failed, and
-the first to answer is taken. So an endpoint that refuses costs nothing, and one that swallows everything a quarter of a
-second. Which endpoint is the first of all is drawn by chance: clients spread over the members.
+Connection attempts are staggered, as in Happy Eyeballs: each starts shortly after the previous one, or as soon as that
+one fails, and the first to succeed wins. A refused connection therefore costs nothing, and a black-holed endpoint costs
+250 ms. The first endpoint is random, which spreads clients across the members.
 
-What must not live here: calls, their deadlines and repetition (``channel``).
+Calls, deadlines and retries belong in ``channel``.
 """
 
 from __future__ import annotations
@@ -32,30 +31,31 @@ from recipes.errors import UnavailableError
 logger = logging.getLogger("recipes.client.pool")
 
 STAGGER_SECONDS = 0.25
-"""How long an endpoint may take to answer before the next is tried beside it."""
+"""How long a connection attempt may take before the next endpoint is tried concurrently."""
 
 AVOID_SECONDS_MIN = 0.25
 AVOID_SECONDS_MAX = 30.0
-"""For how long an endpoint that failed is the last choice; doubles between these."""
+"""Bounds of the exponential backoff during which a failed endpoint is the last choice."""
 
 FORGIVEN_SECONDS = 60.0
-"""After so long without a failure earlier ones no longer count."""
+"""An endpoint's failure count is reset after this long without a failure."""
 
 SPARE_SECONDS = 30.0
-"""How long a connection that is not in use stays open; longer while calls are under way on it."""
+"""How long an unused connection stays open; longer if it has calls in flight."""
 
 CLOSE_SECONDS_MAX = 2.0
-"""How long closing a connection may take before it is dropped."""
+"""How long a graceful close may take before the connection is aborted."""
 
 PING_SECONDS = 10.0
 PING_TIMEOUT_SECONDS = 10.0
 PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
-"""A server that is silent for so long while calls are open is pinged; etcd allows a ping every 5 s. Without an answer
-the connection is dropped; sooner where there are other servers to go to."""
+"""Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
+drops the connection. The timeout is shorter if there are other endpoints to fail over to.
+"""
 
 
 class Server:
-    """An endpoint, and what is known of it."""
+    """An endpoint with its connection and failure state."""
 
     __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures")
 
@@ -67,7 +67,7 @@ class Server:
         self.avoid_until = 0.0
 
     def failed(self, now: float) -> None:
-        """Take note of a failure: avoid it for a while. Of many calls that fail together, the first says it all."""
+        """Record a failure and avoid the endpoint for a while. Concurrent failures count as one."""
         if now - self.failed_at > FORGIVEN_SECONDS:
             self.failures = 0
         self.failed_at = now
@@ -78,19 +78,18 @@ class Server:
 
     @property
     def open_connection(self) -> GrpcConnection | None:
-        """Its connection if new calls can start on it."""
+        """The connection, if it can accept new calls."""
         connection = self.connection
         return None if connection is None or connection.closed else connection
 
 
 class Pool:
-    """Connections to the endpoints of a configuration; belongs to one loop.
+    """Connections to the configured endpoints; bound to one event loop.
 
     Args:
-        config: Where the servers are.
-        rng: Chance for the first endpoint.
-        prepare: Awaited with each new connection before it is used; a :class:`GrpcError` or ``OSError`` of it counts
-            as a failure of the endpoint, anything else ends the connecting.
+        rng: Chooses the first endpoint.
+        prepare: Awaited with each new connection before use. A :class:`GrpcError` or ``OSError`` counts as a failure of
+            the endpoint; any other exception aborts connecting.
     """
 
     def __init__(
@@ -105,14 +104,14 @@ class Pool:
         self.in_use: Server | None = None
 
     def order(self, now: float) -> list[Server]:
-        """Return the endpoints, the most promising first."""
+        """Return the endpoints in order of preference."""
         return sorted(self._servers, key=lambda server: server.failed_at if server.avoid_until > now else 0.0)
 
     async def connect(self, avoiding: GrpcConnection | None = None) -> GrpcConnection:
-        """Return a connection to the most promising endpoint that answers, and have it be the one in use.
+        """Return a connection to the best reachable endpoint, and make it the active one.
 
         Args:
-            avoiding: Not this connection; then the one in use stays that.
+            avoiding: Return a connection other than this one, and leave the active connection unchanged.
 
         Raises:
             UnavailableError: every endpoint failed.
@@ -167,7 +166,7 @@ class Pool:
         raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
 
     async def _open(self, server: Server) -> None:
-        """Connect to one endpoint, unless a usable connection to it is there."""
+        """Connect to one endpoint, unless it already has a usable connection."""
         if server.open_connection is not None:
             return
         config, endpoint = self._config, server.endpoint
@@ -197,15 +196,14 @@ class Pool:
             await _close_quietly(connection)
             raise
         if server.connection is not None:
-            self._spare(server.connection)  # one that the server no longer takes calls on; some may be under way
+            self._spare(server.connection)  # it accepts no new calls, but some may be in flight
         server.connection = connection
 
     def leave(self, connection: GrpcConnection, *, silent: bool) -> None:
-        """Stop using a connection on which something failed, and avoid its endpoint for a while.
+        """Stop using a connection after a failure, and avoid its endpoint for a while.
 
         Args:
-            connection: The connection.
-            silent: Nothing comes from it any more. Then it is not used again: a new one to the same endpoint may work.
+            silent: The connection stopped responding, so never reuse it. A new one to the same endpoint may work.
         """
         now = time.monotonic()
         for server in self._servers:
@@ -219,7 +217,7 @@ class Pool:
                 self._spare(connection)
 
     def _spare(self, connection: GrpcConnection) -> None:
-        """Keep a connection that is not in use until the calls under way on it have ended."""
+        """Keep an unused connection open until its calls in flight have finished."""
         self._spares.add(connection)
         asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection)
 
@@ -241,7 +239,7 @@ class Pool:
         task.add_done_callback(self._closing.discard)
 
     def take_all(self) -> set[GrpcConnection]:
-        """Return every connection, and know none any more."""
+        """Remove and return all connections."""
         connections = self._spares | {server.connection for server in self._servers if server.connection is not None}
         self._spares = set()
         for server in self._servers:
@@ -250,7 +248,7 @@ class Pool:
         return connections
 
     async def close(self) -> None:
-        """Close every connection; calls under way fail."""
+        """Close all connections; calls in flight fail."""
         for connection in self.take_all():
             await _close_quietly(connection)
         if self._closing:

@@ -1,4 +1,4 @@
-"""What a client and its namespaced views share: the connection, the watches, the leases that are kept alive."""
+"""State shared by a client and its namespaced views: the channel, the watches and the lease keep-alives."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from recipes.client.settings import ChannelConfig
 from recipes.client.watch import WatchHub
 
 CANCELLED_SECONDS = 0.3
-"""How long a cancelled call waits until everything is closed."""
+"""How long a cancelled ``close()`` waits for closing to finish."""
 
 
 class Core:
-    """What a client and its namespaced views share."""
+    """State shared by a client and its namespaced views."""
 
     def __init__(self, config: ChannelConfig, rng: random.Random) -> None:
         self.config = config
@@ -37,24 +37,24 @@ class Core:
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Begin anew in a forked child; channel and watches do so themselves."""
+        """Reset in a forked child; the channel and the watch hub reset themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
         self.unfinished = Unfinished()
         self._loop_keepalives = self._thread_keepalives = self._spare_leases = None
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:
-        """Have ``resume()`` called on the client's new loop in a forked child; for use in ``after_fork()`` of views.
+        """Schedule ``resume()`` on the client's new loop in a forked child. For use in a view's ``after_fork()``.
 
-        For blocking code that is at once; else when the client, or a view of it, is first used on a loop.
+        In blocking code it runs immediately; otherwise when the client or one of its views is first used on a loop.
         """
         self.channel.resume_in_child(resume)
 
     def wake(self) -> None:
-        """Resume the views in a forked child, if a loop runs here; for views that are read."""
+        """Resume the views in a forked child if an event loop is running. Called when a view is read."""
         self.channel.wake()
 
     def keepalives(self, *, own_thread: bool) -> KeepaliveHub:
-        """Return who keeps leases alive: on the process's lease loop, or on the application's."""
+        """Return the keep-alive hub on the process's lease loop, or the one on the application's loop."""
         if own_thread:
             if self._thread_keepalives is None:
                 self._thread_keepalives = background_hub(Channel(self.config))
@@ -64,16 +64,16 @@ class Core:
         return self._loop_keepalives
 
     def spare_leases(self) -> SpareLeases:
-        """Return the leases that are kept for the next locks."""
+        """Return the pool of leases kept for reuse by later locks."""
         if self._spare_leases is None:
             self._spare_leases = SpareLeases(self.keepalives(own_thread=True))
         return self._spare_leases
 
     async def close(self) -> None:
-        """Close the connections and end the watches; sessions that are still open are left to expire.
+        """Close the connections and all watches. Sessions that are still open are left to expire.
 
-        Takes a few seconds at most, also while the servers are away. A cancelled call closes too, and returns soon;
-        what is not closed by then is closed in the background.
+        Takes at most a few seconds, even during an outage. If cancelled, it returns promptly and finishes closing in
+        the background.
         """
         notice_fork()
         closing = asyncio.get_running_loop().create_task(self._close(), name="recipes-closing a client")
@@ -87,7 +87,7 @@ class Core:
         closing.result()
 
     async def _close(self) -> None:
-        """Close everything; if the loop ends meanwhile, each cancellation cuts one wait short."""
+        """Close everything. If the loop is shutting down, each cancellation skips one wait."""
         if self._spare_leases is not None:
             self._spare_leases.close()
         hubs = [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
@@ -101,7 +101,7 @@ class Core:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            "a Client cannot be pickled or deep-copied, nor can a recipe that has one: make one in each process"
+            "a Client cannot be pickled or deep-copied, nor can a recipe that has one: create one in each process"
         )
 
     def __del__(self) -> None:
@@ -132,7 +132,7 @@ _closing: set[asyncio.Task[None]] = set()
 
 
 def _close_soon(things: Sequence[_Closable]) -> None:
-    """Close what nobody refers to any more."""
+    """Close the resources of a garbage-collected client."""
 
     async def close() -> None:
         for thing in things:

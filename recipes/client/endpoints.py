@@ -1,4 +1,4 @@
-"""Addresses of servers as people write them.
+"""Endpoint parsing. The accepted forms are:
 
 ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, ``"https://h:p"``, and lists of these.
 """
@@ -16,12 +16,12 @@ DEFAULT_PORT = 2379
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One server.
+    """The address of one server.
 
     Attributes:
-        host: A name or an address, IPv6 without brackets.
+        host: A host name or IP address; IPv6 without brackets.
         port: The TCP port.
-        tls: Whether the address itself asks for TLS (``https://``).
+        tls: Whether the address requires TLS (``https://``).
     """
 
     host: str
@@ -34,10 +34,10 @@ class Endpoint:
 
 
 def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
-    """Parse one address, a list with commas or spaces, or a sequence of addresses.
+    """Parse one address, a comma- or space-separated list, or a sequence of addresses.
 
     Raises:
-        ValueError: an address is not understood; the message names it.
+        ValueError: an address is invalid; the message names it.
 
     >>> [str(e) for e in parse_endpoints("127.0.0.1:2379,http://b:1")]
     ['127.0.0.1:2379', 'b:1']
@@ -47,12 +47,12 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
     texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints))
     parsed = tuple(map(_parse_one, texts))
     if not parsed:
-        raise ValueError(f'no endpoint in {endpoints!r}: give at least one, for example "127.0.0.1:{DEFAULT_PORT}"')
+        raise ValueError(f'no endpoint in {endpoints!r}: pass at least one, for example "127.0.0.1:{DEFAULT_PORT}"')
     return parsed
 
 
 def _parse_one(text: str) -> Endpoint:
-    hint = f'endpoint {text!r} is not understood: write "host:port", "http://host:port" or "https://host:port"'
+    hint = f'endpoint {text!r} is invalid: write "host:port", "http://host:port" or "https://host:port"'
     split = urlsplit(text if "://" in text else f"//{text}", scheme="http")
     if split.scheme not in ("http", "https"):
         raise ValueError(f"{hint}; the scheme {split.scheme!r} is unknown")

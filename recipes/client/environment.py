@@ -1,4 +1,4 @@
-"""A client's settings from the environment: the variables of etcdctl and ``kvctl``, read for a program."""
+"""Client settings from the environment variables of etcdctl and ``kvctl``."""
 
 from __future__ import annotations
 
@@ -16,18 +16,17 @@ T = TypeVar("T")
 ENDPOINT = "127.0.0.1:2379"
 TIMEOUT_SECONDS = 5.0
 DIAL_TIMEOUT_SECONDS = 2.0
-"""What counts where no variable says something else."""
+"""Defaults for unset variables."""
 
 
 def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfig:
-    """Return the configuration that the variables describe.
+    """Build a configuration from environment variables.
 
     Args:
-        environ: The variables.
-        timeout: Deadline in seconds of a call that names none; what the variables say when None.
+        timeout: The default deadline for each call, in seconds. If None, it is read from the variables.
 
     Raises:
-        ValueError: a value does not fit, or is not supported; the message names the variable.
+        ValueError: a value is invalid or unsupported; the message names the variable.
     """
 
     def read(flag: str, parse: Callable[[str], T], default: T) -> T:
@@ -40,7 +39,7 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
         return default
 
     if read("discovery-srv", str, ""):
-        raise ValueError("ETCDCTL_DISCOVERY_SRV is not supported: name the servers with ETCDCTL_ENDPOINTS")
+        raise ValueError("ETCDCTL_DISCOVERY_SRV is not supported: list the servers in ETCDCTL_ENDPOINTS")
     user, password = split_user(read("user", str, ""), read("password", str, ""))
     if user and password is None:
         raise ValueError(f"no password for user {user!r}: set ETCDCTL_PASSWORD, or ETCDCTL_USER to name:password")
@@ -66,11 +65,11 @@ _PART = r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)"
 def _seconds(text: str) -> float:
     seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in re.findall(_PART, text))
     if not re.fullmatch(f"(?:{_PART})+", text) or seconds <= 0:
-        raise ValueError("give a duration above 0 with its unit, such as 5s or 1m30s")
+        raise ValueError("expected a positive duration with a unit, such as 5s or 1m30s")
     return seconds
 
 
 def _truth(text: str) -> bool:
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):
-        raise ValueError("give true or false")
+        raise ValueError("expected true or false")
     return text.lower() in ("1", "t", "true")

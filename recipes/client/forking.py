@@ -1,19 +1,19 @@
-"""What a forked child does with what it inherited: forget it, and begin anew.
+"""Fork safety: a forked child discards inherited state and starts fresh.
 
-Sockets, loops and leases belong to the parent. A child that used them would mix its bytes into the parent's connection,
-or end the parent's sessions. So whatever holds one registers here, and is told in the child, before any other code
-runs there; prefork servers (gunicorn, celery) and ``multiprocessing`` can fork with clients open. uWSGI forks without
-telling Python: there the child is told at its first call, by :func:`notice_fork`.
+Sockets, loops and leases belong to the parent. A child that used them would corrupt the parent's connection or end its
+sessions. So every object that holds one registers here, and is notified in the child before any other code runs. This
+lets prefork servers (gunicorn, Celery) and ``multiprocessing`` fork with clients open. uWSGI forks without running
+Python's hooks, so there :func:`notice_fork` detects the fork on the child's first call.
 
-What an inherited object does in the child is one of three things:
+An inherited object behaves in one of three ways in the child:
 
-- a client connects again at its next call;
-- what is held (a session, a lock, a watch) is over: an :class:`Origin` tells that it was opened before the fork, using
-  it raises :class:`~recipes.errors.ForkedError` or says that it is lost, and closing it returns at once;
-- a view (a cache, a discovery) follows again by itself: ``Core.resume_in_child`` calls it on the client's new loop.
+- a client reconnects on its next call;
+- a held resource (a session, lock or watch) is invalid: its :class:`Origin` shows that it predates the fork, using it
+  raises :class:`~recipes.errors.ForkedError` or reports it as lost, and closing it returns immediately;
+- a view (a cache or discovery) resumes automatically: ``Core.resume_in_child`` calls it on the client's new loop.
 
-In the child nothing is closed politely: that would reach the parent's connection. Inherited sockets are replaced by
-``/dev/null``, and the objects kept, since collecting them would act on their loops.
+The child never closes anything gracefully, since that would write to the parent's connection. Inherited sockets are
+replaced with ``/dev/null``, and the objects are kept alive because their finalizers would touch the parent's loops.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ logger = logging.getLogger(__name__)
 
 
 class Inheritable(Protocol):
-    """Something that a child must not go on with."""
+    """An object whose state must be reset in a forked child."""
 
     def after_fork(self) -> None:
-        """Forget what belongs to the parent; called in the child, before any thread goes on with the recipes."""
+        """Discard the parent's state. Called in the child before any thread uses the recipes."""
         ...
 
 
 _forks = 0
 _pid = os.getpid()
-_telling: dict[int, threading.RLock] = {}  # a lock for each process: the parent's may be held
+_telling: dict[int, threading.RLock] = {}  # one lock per process: the parent's may be held
 _told_pid = _pid
 _forgetting: list[Callable[[], None]] = []
 _registered: WeakSet[Inheritable] = WeakSet()
@@ -51,7 +51,7 @@ _kept: list[object] = []
 
 
 class Origin:
-    """Remembers the process in which something was opened. ::
+    """Records the process in which an object was opened. ::
 
     self._origin = Origin()                 # where it is opened
     self._origin.check("the lock 'jobs'")   # where it is used
@@ -66,15 +66,15 @@ class Origin:
 
     @property
     def is_parent(self) -> bool:
-        """Whether that was a process from which this one was forked since."""
+        """Whether the object was opened in an ancestor process, before a fork."""
         notice_fork()
         return self._forks != _forks
 
     def check(self, what: str) -> None:
-        """Refuse to go on with something of the parent's.
+        """Reject use of an object that was opened in the parent.
 
         Args:
-            what: What it is, for the message: ``"the watch"``.
+            what: The object's description, for the error message: ``"the watch"``.
 
         Raises:
             ForkedError: it was opened before the fork.
@@ -84,28 +84,28 @@ class Origin:
 
 
 def tell_after_fork(thing: Inheritable) -> None:
-    """Have ``thing.after_fork()`` called in every child, as long as the thing lives."""
+    """Register ``thing.after_fork()`` to run in every forked child. Keeps only a weak reference."""
     notice_fork()
     _registered.add(thing)
 
 
 def after_fork_in_child(forget: Callable[[], None]) -> None:
-    """Have ``forget()`` called in every child, before any object is told; for what a module keeps."""
+    """Register ``forget()`` to run in every forked child, before any object's hook. For module-level state."""
     _forgetting.append(forget)
 
 
 def once_forgotten(resume: Callable[[], None]) -> None:
-    """Have ``resume()`` called once everything has forgotten the parent; for use in ``after_fork()`` only."""
+    """Schedule ``resume()`` to run after all fork hooks. For use in ``after_fork()`` only."""
     _afterwards.append(resume)
 
 
 def keep(thing: object) -> None:
-    """Keep something of the parent's from being collected in the child."""
+    """Keep an inherited object from being garbage-collected in the child."""
     _kept.append(thing)
 
 
 def disown(transport: asyncio.BaseTransport | None) -> None:
-    """Take the parent's socket away from an inherited transport."""
+    """Detach an inherited transport from the parent's socket."""
     if transport is None:
         return
     keep(transport)
@@ -120,25 +120,25 @@ def disown(transport: asyncio.BaseTransport | None) -> None:
 
 
 def is_fork_unnoticed() -> bool:
-    """Return whether this is a child in which everything still believes that it is in the parent."""
+    """Return whether this is a forked child whose fork hooks have not run yet."""
     return os.getpid() != _told_pid
 
 
 def notice_fork() -> None:
-    """Tell everything of a fork, if there was one; other threads wait until that is done."""
+    """Run the fork hooks if the process has forked. Other threads wait until they finish."""
     global _pid, _told_pid
     pid = os.getpid()
     if pid == _told_pid:
         return
     with _telling.setdefault(pid, threading.RLock()):
-        if pid != _pid:  # else another thread has told them, or this one is at it
+        if pid != _pid:  # otherwise another thread has run the hooks, or this one is running them
             _pid = pid
             _in_child()
             _told_pid = pid
 
 
 def _hook() -> None:
-    """A fork of which Python tells is one for sure, also where a new pid namespace gives the child the same pid."""
+    """Run the hooks unconditionally: in a new PID namespace the child may have the same PID as its parent."""
     global _pid, _told_pid
     _pid = _told_pid = 0
     notice_fork()
@@ -157,14 +157,14 @@ def _in_child() -> None:
 
 
 def _run(step: Callable[[], None]) -> None:
-    """A step that fails must not keep the others from theirs: they would use the parent's connections."""
+    """Run one hook. A failure must not skip the others, whose objects would use the parent's connections."""
     try:
         step()
     except Exception:
-        logger.exception("after the fork: %r failed", step)
+        logger.exception("fork hook %r failed", step)
 
 
-# Views resume on a thread that starts in the hook. Hooks run in the order of their registration, and the executor
-# of the standard library has a lock that its own hook frees: that one has to come first, so it is imported here.
+# Views resume on a thread that starts in this hook. Hooks run in registration order, and the standard library's
+# executor has a lock that its own hook releases. That hook must run first, hence the import above.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_hook)

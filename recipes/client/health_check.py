@@ -1,12 +1,12 @@
-"""Noticing that the server in use no longer answers, long before the deadlines of calls pass.
+"""Detects an unresponsive server long before calls reach their deadlines.
 
-Only for clients that know several servers. Once a second the check examines the calls that wait on the connection in
-use; it keeps no record of its own for each call, so calls cost nothing more.
+Used only with several endpoints. Once per second the check scans the calls pending on the active connection. It keeps
+no per-call state, so it adds no cost to calls.
 
-- A read that has waited since the last examination is sent to a second server too, and the first answer counts. This
-  helps when the server hangs, and when it was cut off from its cluster and does not know that yet.
-- When the second server was faster, or when the first one did not even answer a ping, the client leaves the first one:
-  later calls go to another server. Writes that are under way go on waiting there, since they must not be sent twice.
+- A read that has been pending since the last check is hedged: it is also sent to a second server, and the first
+  response wins. This covers a hung server, and one that is partitioned from its cluster but has not noticed yet.
+- If the second server responds first, or the first misses a ping, the client fails over and later calls go to another
+  server. Writes in flight keep waiting on the old connection, since they must not be sent twice.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from recipes.errors import ClientError
 logger = logging.getLogger("recipes.client.healthcheck")
 
 LOOK_SECONDS = 1.0
-"""Between two examinations; a ping has to be answered within this time."""
+"""The interval between checks, which is also the ping timeout."""
 
 SECOND_READS_MAX = 128
-"""Reads sent to a second server at one examination: a cluster that is merely slow must not get its load twice."""
+"""The maximum hedged reads per check, so that a cluster that is merely slow does not get double the load."""
 
 
 class ServerHealthCheck:
-    """Examines the connection in use once a second.
+    """Checks the active connection once per second.
 
     Args:
-        connect_elsewhere: Returns a connection to another server than that of the given connection.
-        metadata: Returns the metadata that calls carry.
-        leave: Called with a connection that the client should leave, and the reason.
-        leave_silent: Called with a connection that the client should leave because nothing comes from it.
+        connect_elsewhere: Returns a connection to a server other than the given connection's.
+        metadata: Returns the call metadata.
+        leave: Called with a connection to fail over from, and the reason.
+        leave_silent: Called with a connection to fail over from because it stopped responding.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class ServerHealthCheck:
         self._second_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
-        """Examine this connection from now on, and no other."""
+        """Monitor this connection instead of the previous one."""
         self.stop()
         self._connection = connection
         self._last_call = 0
@@ -65,14 +65,14 @@ class ServerHealthCheck:
         self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
 
     def stop(self) -> None:
-        """Examine nothing."""
+        """Stop monitoring."""
         self._connection = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     async def close(self) -> None:
-        """Stop, and cancel the reads that are being sent to a second server."""
+        """Stop monitoring and cancel pending hedged reads."""
         self.stop()
         tasks = list(self._second_reads)
         for task in tasks:
@@ -109,20 +109,20 @@ class ServerHealthCheck:
         try:
             other = await self._connect_elsewhere(slow)
         except (ClientError, GrpcError) as error:
-            logger.debug("no second server for reads that wait: %s", error)
+            logger.debug("no second server for hedged reads: %s", error)
             return
         now = asyncio.get_running_loop().time()
         for read in reads:
             request, deadline = read.request, read.deadline
             if read.done() or request is None or deadline is None or deadline <= now:
                 continue
-            read.request = None  # a read is sent to a second server once
+            read.request = None  # hedge each read only once
             second = other.unary(*request, timeout_seconds=deadline - now, metadata=self._metadata())
             second.add_done_callback(_FirstAnswer(read, slow, self._leave))
 
 
 class _FirstAnswer:
-    """Completes a read with the second server's answer, if that comes first."""
+    """Completes a read with the hedged response if that arrives first."""
 
     __slots__ = ("_leave", "_read", "_slow")
 
@@ -135,4 +135,4 @@ class _FirstAnswer:
         if second.cancelled() or second.exception() is not None or self._read.done():
             return
         self._read.answer(second.result())
-        self._leave(self._slow, "another server answered sooner")
+        self._leave(self._slow, "another server responded first")

@@ -1,8 +1,8 @@
-"""What time a server has, from the ``Date`` of an HTTP answer on its client port.
+"""Reads a server's time from the ``Date`` header of an HTTP response on its client port.
 
-etcd's API tells no time, but its client port also speaks HTTP, and every answer there carries ``Date``, in whole
-seconds. Over plain TCP the port takes gRPC and HTTP/1.1 apart by their first bytes. Over TLS the protocol was agreed in
-the handshake, and the client's context offers HTTP/2 alone, so the request is made in whichever was chosen.
+etcd's API does not expose the time, but its client port also serves HTTP, where every response has a ``Date`` in whole
+seconds. Over plain TCP the port distinguishes gRPC from HTTP/1.1 by the first bytes. Over TLS, ALPN selects the
+protocol, and the client's context offers only HTTP/2, so the request uses whichever was negotiated.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from recipes.client.lease_clock import now
 from recipes.client.settings import ChannelConfig
 
 PATH = "/version"
-"""Every member answers it, without a leader and without a user."""
+"""Every member serves this path, with no leader or authentication required."""
 
 HEAD_BYTES_MAX = 64 * 1024
-"""What is read of an answer before it is given up: heads of etcd have about 300 bytes."""
+"""The maximum response size to read. etcd's headers are about 300 bytes."""
 
 
 class NoDateError(Exception):
-    """The server could be reached, but did not say what time it has."""
+    """The server was reachable but did not report its time."""
 
 
 @dataclass(frozen=True, slots=True)
 class DateReading:
-    """One answer.
+    """One sample of a server's time.
 
     Attributes:
-        seconds: The server's time in whole seconds since 1970, rounded down.
-        sent_at: When the request was sent, in seconds of :func:`~recipes.client.lease_clock.now`.
-        received_at: When the answer was there.
+        seconds: The server's Unix time, rounded down to whole seconds.
+        sent_at: When the request was sent, by :func:`~recipes.client.lease_clock.now`.
+        received_at: When the response arrived.
     """
 
     seconds: int
@@ -46,21 +46,21 @@ class DateReading:
 
     @property
     def ahead_min(self) -> float:
-        """The least that the server's time can be ahead of :func:`~recipes.client.lease_clock.now`."""
+        """The lower bound of the server's offset from :func:`~recipes.client.lease_clock.now`."""
         return self.seconds - self.received_at
 
     @property
     def ahead_max(self) -> float:
-        """The most that it can be ahead."""
+        """The upper bound of that offset."""
         return self.seconds + 1 - self.sent_at
 
 
 async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
-    """Ask one server, on a connection of its own, with the client's TLS settings.
+    """Read one server's time over a new connection, with the client's TLS settings.
 
     Raises:
-        OSError: the server could not be reached, or refused the certificate.
-        NoDateError: it does not speak HTTP there.
+        OSError: the server was unreachable or rejected the certificate.
+        NoDateError: the port does not serve HTTP.
     """
     context = config.tls_for(endpoint)
     reader, writer = await asyncio.open_connection(
@@ -77,7 +77,7 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
             text = await (_ask_http2 if over_http2 else _ask_http1)(reader, writer, str(endpoint))
             seconds = int(parsedate_to_datetime(text).timestamp())
         except (EOFError, ValueError, HPACKError) as error:
-            raise NoDateError(f"no HTTP answer with a date: {error}") from error
+            raise NoDateError(f"no HTTP response with a date: {error}") from error
         return DateReading(seconds, sent_at, now())
     finally:
         writer.transport.abort()
@@ -90,7 +90,7 @@ async def _ask_http1(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
         name, _, value = line.partition(":")
         if name.lower() == "date":
             return value.strip()
-    raise ValueError("its head has none")
+    raise ValueError("the Date header is missing")
 
 
 async def _ask_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> str:
@@ -105,7 +105,7 @@ async def _ask_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
         taken += length
         payload = await reader.readexactly(length)
         if kind in (frames.RST_STREAM, frames.GOAWAY):
-            raise ValueError("the request was refused")
+            raise ValueError("the request was rejected")
         if kind not in (frames.HEADERS, frames.CONTINUATION):
             continue
         answer += _without_padding(payload, flags) if kind == frames.HEADERS else payload
@@ -113,8 +113,8 @@ async def _ask_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
             for name, value in Decoder().decode(answer, raw=True):
                 if name == b"date":
                     return bytes(value).decode("latin-1")
-            raise ValueError("its head has none")
-    raise ValueError("its head is too long")
+            raise ValueError("the Date header is missing")
+    raise ValueError("the headers are too long")
 
 
 def _without_padding(payload: bytes, flags: int) -> bytes:

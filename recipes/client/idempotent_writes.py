@@ -1,14 +1,13 @@
-"""Writes that leave no doubt behind: after a cancellation, and after a lost answer.
+"""Writes whose outcome is always resolved, even after a cancellation or a lost response.
 
-A write that is given up half-way leaves an unknown behind: a key, a lease. So the steps of recipes that change the
-store run through :func:`shielded`: a cancellation waits until the step's outcome is known, and then takes its course,
-with the caller's ``except`` and ``finally`` undoing what was done. That nobody has to wait for servers that are away is
-the affair of the calls around these steps, see :mod:`recipes.client.cancellation`.
+An interrupted write can orphan a key or a lease. So recipe steps that change the store run through :func:`shielded`,
+which defers cancellation until the step's outcome is known; the caller's ``except`` and ``finally`` then undo the step.
+The enclosing calls keep users from waiting on an unreachable cluster; see :mod:`recipes.client.cancellation`.
 
-The client never repeats a write whose outcome is unknown. :func:`commit_once` does, for a txn that creates a key which
-nothing else creates: an attempt that finds the key knows that an earlier attempt arrived. From the first lost answer on
-no failure of a later attempt says that nothing happened. Where others may delete the key, its absence proves nothing,
-and the caller passes ``verify``.
+The client never retries a write with an unknown outcome. :func:`commit_once` does, for a txn that creates a unique
+marker key: an attempt that finds the key knows that an earlier attempt was applied. Once a response has been lost, no
+later failure proves that nothing was written. If other clients may delete the key, its absence proves nothing either,
+and the caller must pass ``verify``.
 """
 
 from __future__ import annotations
@@ -40,19 +39,19 @@ logger = logging.getLogger("recipes.client.safe_writes")
 
 
 def fence(client: Client, key: str | bytes, token: int) -> Compare:
-    """Return the condition that a key is still the one created at revision ``token``.
+    """Return the condition that a key still has the create revision ``token``.
 
-    It means the same key in a txn of any client, whatever that one's namespace.
+    The key is absolute, so the condition works in the txn of a client with any namespace.
     """
     compare = CreateRevision(client.namespace + to_bytes(key)) == token
     return replace(compare, absolute=True)
 
 
 async def shielded(work: Coroutine[Any, Any, T]) -> T:
-    """Run a step that writes to its end; a cancellation of the caller is raised after it, and its result is dropped.
+    """Run a write to completion. If the caller is cancelled, drop the result and raise the cancellation afterwards.
 
-    For steps within :func:`~recipes.client.cancellation.opening` and :func:`~recipes.client.cancellation.closing`.
-    ``work`` must be bounded in time, and store in an object what its caller needs to know for undoing it.
+    For steps inside :func:`~recipes.client.cancellation.opening` and :func:`~recipes.client.cancellation.closing`.
+    ``work`` must be bounded in time, and must record on an object whatever the caller needs to undo it.
     """
     task = asyncio.get_running_loop().create_task(work)
     cancelled: asyncio.CancelledError | None = None
@@ -65,7 +64,7 @@ async def shielded(work: Coroutine[Any, Any, T]) -> T:
                 task.cancel(CUT_OFF)
     if cancelled is not None:
         if not task.cancelled():
-            task.exception()  # seen; the cancellation takes precedence
+            task.exception()  # mark retrieved; cancellation takes precedence
         raise cancelled
     return task.result()
 
@@ -80,25 +79,22 @@ async def commit_once(
     id: str = "",
     verify: Callable[[], Awaitable[int | None]] | None = None,
 ) -> int | None:
-    """Run a txn that creates ``marker``; repeat it when its answer is lost.
+    """Run a txn that creates ``marker`` at most once, retrying if the response is lost.
 
     Args:
-        client: The client.
-        marker: A key with a name that nobody else ever uses; ``then`` must put it.
-        then: What to do.
-        when: Conditions.
-        timeout: Seconds to try; the client's default when None.
-        id: What the caller can repeat the txn with, for the error.
-        verify: Required if ``marker`` may be deleted and ``when`` would still hold. Called after each lost response,
-            before the retry. Returns a revision if the txn has happened, None if it is safe to retry, and raises
+        marker: A unique key; ``then`` must put it.
+        timeout: Seconds to keep retrying. Defaults to the client's timeout.
+        id: The idempotency key with which the caller can retry, for the error.
+        verify: Required if ``marker`` may be deleted while ``when`` stays true. Called after each lost response, before
+            the retry. Returns a revision if the txn was applied and None if it is safe to retry. Raises
             ``CompactedError`` if that can no longer be determined.
 
     Returns:
-        The revision at which it happened; None when the conditions did not hold, and then it never happens.
+        The revision at which the txn was applied, or None if the conditions failed and it never will be.
 
     Raises:
-        OutcomeUnknownError: it may or may not have happened.
-        ClientError: the servers refused, or could not be reached; it did not happen.
+        OutcomeUnknownError: the txn may or may not have been applied.
+        ClientError: the cluster rejected the txn or was unreachable; it was not applied.
     """
     deadline = now() + (client._core.config.timeout_seconds if timeout is None else in_seconds(timeout))
     retry: Retry | None = None
@@ -146,7 +142,7 @@ def seconds_until(deadline: float) -> float:
 
 
 def _unknown(doubt: ClientError, id: str, last: ClientError) -> OutcomeUnknownError:
-    hint = f"; repeat the call with id={id!r}, which does nothing if it has happened" if id else ""
+    hint = f"; repeat the call with id={id!r}, which is a no-op if it was applied" if id else ""
     if isinstance(last, CompactedError):
         hint = f"; {last.message}, so repeating the call with id={id!r} may store it a second time"
     return OutcomeUnknownError(doubt.code, doubt.message + hint, id=id)

@@ -1,15 +1,15 @@
-"""Keeping leases alive: one stream for all leases of a client, on the process's lease loop or on the caller's.
+"""Lease keep-alives: one stream for all of a client's leases, on the process's lease loop or the caller's loop.
 
-Each lease is renewed every ttl/3, a little earlier by chance so that many do not fall into step. An answer belongs to
-the oldest unanswered request for its lease on the stream. ``etcd grpc-proxy`` renews each lease by its own clock, and
-answers a request only then: where answers come late, the next request is sent just before the proxy's next renewal.
-That clock ticks only twice a second, too coarsely for half of a short ttl: behind the proxy such a lease gets a grace.
+Each lease is renewed every TTL/3, minus jitter so that renewals do not synchronize. A response is matched to the oldest
+pending request for its lease on the stream. ``etcd grpc-proxy`` renews each lease on its own timer and responds only
+then, so when responses are late, the next request is timed just before the proxy's next renewal. That timer ticks only
+twice per second, too coarse for half of a short TTL, so such leases get a grace period.
 
-When the stream breaks, or a renewal is overdue (SUSPENDED), the stream is made again, on the next endpoint; the lease
-stays. States follow :mod:`recipes.client.lease_clock`.
+When the stream breaks or a renewal is overdue (SUSPENDED), the stream is reopened on the next endpoint and the lease is
+kept. The states are defined in :mod:`recipes.client.lease_clock`.
 
-A hub belongs to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon`` and ``close`` may be called from any thread;
-a keeper's ``notify`` is called on the hub's loop.
+A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon`` and ``close`` are thread-safe; a keeper's
+``notify`` is called on the hub's loop.
 """
 
 from __future__ import annotations
@@ -38,22 +38,23 @@ logger = logging.getLogger(__name__)
 P = ParamSpec("P")
 
 TIMER_SECONDS_MIN = 0.01
-"""Least pause between two looks at a lease, against rounding of timers."""
+"""The minimum delay between two checks of a lease, to guard against timer rounding."""
 
 LATE_SECONDS = 0.1
-"""An answer that takes longer may come from a proxy, whose next renewal is a third of the ttl away."""
+"""A slower response may come from a proxy, whose next renewal is TTL/3 away."""
 
 PROXY_STEP = 0.8
-"""Where in the proxy's interval the next request is sent: one that comes too late for a renewal waits for the next one,
-and one that is too early leaves little time until the lease is overdue."""
+"""The point in the proxy's interval at which to send the next request. A late request waits for the following renewal,
+and an early one leaves little time before the lease is overdue.
+"""
 
 PROXY_GRACE_SECONDS = 1.0
-"""How much later than after half of its ttl a lease is overdue behind a proxy; at 90 % of the ttl at the latest."""
+"""Time beyond TTL/2 before a lease behind a proxy is overdue, capped at 90% of the TTL in total."""
 
-_SHORT_TTL_SECONDS = 10  # from this ttl on a proxy's renewals come in time without a grace
+_SHORT_TTL_SECONDS = 10  # from this TTL up, a proxy's renewals arrive in time without a grace period
 
 CLOSE_SECONDS_MAX = 1.0
-"""How long closing waits for revocations under way; the leases expire anyway."""
+"""How long closing waits for revocations in flight; the leases expire anyway."""
 
 _REFUSALS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 
@@ -66,8 +67,7 @@ class LeaseKeeper:
     """One lease to keep alive.
 
     Args:
-        lease_id: The lease.
-        clock: Its local view, shared with whoever asks for the state.
+        clock: The lease's local state, shared with the session.
         notify: Called on the hub's loop with each new state.
     """
 
@@ -84,12 +84,12 @@ class LeaseKeeper:
 
 
 class KeepaliveHub:
-    """Keeps the leases of one client alive.
+    """Keeps one client's leases alive.
 
     Args:
-        channel: The way to the servers; the hub's own, which it closes.
-        loop: The loop it lives on; the running one when None.
-        rng: Chance for the moments of renewal.
+        channel: A dedicated channel, which the hub closes.
+        loop: The hub's loop. Defaults to the running loop.
+        rng: The source of renewal jitter.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class KeepaliveHub:
     # from any thread
 
     def add(self, keeper: LeaseKeeper) -> None:
-        """Begin to renew a lease."""
+        """Start renewing a lease."""
         self._call(self._add, keeper)
 
     def remove(self, keeper: LeaseKeeper) -> None:
@@ -120,15 +120,15 @@ class KeepaliveHub:
         self._call(self._remove, keeper)
 
     def poke(self, keeper: LeaseKeeper) -> None:
-        """Renew a lease now, and so learn whether it still lives."""
+        """Renew a lease now, to find out whether it still exists."""
         self._call(self._poke, keeper)
 
     def revoke_soon(self, lease_id: int, within_seconds: float) -> None:
-        """Revoke a lease in the background, as well as that goes; for when nobody can wait for it."""
+        """Revoke a lease in the background, best effort, for callers that cannot wait."""
         self._call(self._begin_revoke, lease_id, within_seconds)
 
     def drop(self) -> None:
-        """Cut the connection hard, as a network failure would; for tests."""
+        """Abort the connection to simulate a network failure in tests."""
         self._call(self._channel.drop)
 
     async def close(self) -> None:
@@ -169,7 +169,7 @@ class KeepaliveHub:
         return keeper.clock.ttl / 3 * (0.8 + 0.2 * self._rng.random())
 
     def _tick(self, keeper: LeaseKeeper) -> None:
-        """Look at one lease: tell its state, renew it if due, come back when something can change."""
+        """Check one lease: report its state, renew it if due, and schedule the next check."""
         if keeper.timer is not None:
             keeper.timer.cancel()
             keeper.timer = None
@@ -201,7 +201,7 @@ class KeepaliveHub:
         try:
             response = await self._channel.unary(_MEMBERS, b"", read_only=True, local=True)
         except ClientError as error:
-            logger.info("keepalive: %s; not known whether the server is a proxy", error)
+            logger.info("keepalive: %s; cannot determine whether the server is a proxy", error)
             return
         self._is_proxied = not rpc_pb2.MemberListResponse.FromString(response).HasField("header")
         for keeper in list(self._keepers.values()):
@@ -212,7 +212,7 @@ class KeepaliveHub:
             keeper.state = state
             if state is SessionState.LOST:
                 self._remove(keeper)
-                if not gone:  # the server may hold it for a while yet; others need not wait for that
+                if not gone:  # the server may still hold it; spare other clients the wait
                     self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
             elif state is SessionState.SUSPENDED and keeper.unanswered and self._stream is not None:
                 logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
@@ -255,11 +255,11 @@ class KeepaliveHub:
                 self._task = None
 
     def _pass_over_refused(self, error: GrpcError) -> None:
-        """Let the lease whose renewal ended the stream wait for its next turn, or it would end every new stream too."""
+        """Defer the lease whose renewal ended the stream to its next interval, or it would end every new stream too."""
         if waiting := [keeper for keeper in self._keepers.values() if keeper.unanswered]:
             refused = min(waiting, key=lambda keeper: keeper.unanswered[0])
             refused.unanswered.clear()
-            logger.warning("keepalive: lease %x is not renewed: %s", refused.lease_id, error.message)
+            logger.warning("keepalive: could not renew lease %x: %s", refused.lease_id, error.message)
 
     def _open(self, stream: ClientStream) -> None:
         self._stream = stream
@@ -278,7 +278,7 @@ class KeepaliveHub:
             self._tell(keeper, SessionState.LOST, gone=True)
             return
         if not keeper.unanswered:
-            return  # an answer from before: its sending time is unknown
+            return  # a stale response whose send time is unknown
         sent_at, present = keeper.unanswered.popleft(), now()
         self._tell(keeper, keeper.clock.acknowledge(sent_at, response.TTL, present))
         if present - sent_at > LATE_SECONDS:
@@ -290,7 +290,7 @@ class KeepaliveHub:
         task.add_done_callback(self._revoking.discard)
 
     async def end(self) -> None:
-        """Revoke every lease that is still kept: nobody renews it any more, and others need not wait for its ttl."""
+        """Revoke all remaining leases at process exit, so that other clients need not wait for their TTLs."""
         for keeper in list(self._keepers.values()):
             self._remove(keeper)
             self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
@@ -318,7 +318,7 @@ def background_hub(channel: Channel) -> KeepaliveHub:
 
 
 async def revoke_quietly(channel: Channel, lease_id: int, within_seconds: float) -> bool:
-    """Revoke a lease, trying again while the servers are away; return whether it is surely gone."""
+    """Revoke a lease, retrying through outages. Return whether it is known to be gone."""
     request = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
     retry = Retry(logger, f"revocation of lease {lease_id:x}", seconds=within_seconds)
     while (remaining := retry.remaining) > 0:

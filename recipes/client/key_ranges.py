@@ -1,6 +1,6 @@
-"""Keys and ranges as the protocol wants them: bytes, half-open ranges, a namespace in front.
+"""Conversion of keys and ranges to their wire form: namespaced bytes and half-open ranges.
 
-Text keys are UTF-8; bytes that are not come back as text with surrogate escapes, so every key survives the round trip.
+String keys are UTF-8. Invalid bytes are decoded with surrogate escapes, so every key round-trips.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ def to_bytes(text: str | bytes) -> bytes:
         return text
     if isinstance(text, bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"a key or value is str or bytes, not {type(text).__name__}; for other data give json.dumps(...)")
+    raise TypeError(
+        f"a key or value must be str or bytes, not {type(text).__name__}; for other data use json.dumps(...)"
+    )
 
 
 def to_text(raw: bytes) -> str:
@@ -36,24 +38,24 @@ def resolve(
     range_end: str | bytes | None = None,
     from_key: bool = False,
 ) -> tuple[bytes, bytes]:
-    """Return (key, range end) below a namespace; the end is empty for a single key.
+    """Return the absolute ``(key, range_end)``; the end is empty for a single key.
 
     Args:
-        namespace: What stands in front of every key of the client.
+        namespace: The client's key prefix.
         key: The key, the prefix, or the start of the range.
-        prefix: All keys that begin with ``key``; an empty key means all of the namespace.
-        range_end: The first key that no longer belongs to the range.
-        from_key: All keys from ``key`` on.
+        prefix: Match all keys that start with ``key``; an empty key matches the whole namespace.
+        range_end: The exclusive end of the range.
+        from_key: Match all keys greater than or equal to ``key``.
 
     Raises:
-        ValueError: two of the three are given, or a single key is empty.
+        ValueError: more than one range option is given, or a single key is empty.
 
     >>> resolve(b"app/", "k", prefix=True)
     (b'app/k', b'app/l')
     """
     raw = to_bytes(key)
     if prefix + from_key + (range_end is not None) > 1:
-        raise ValueError("give one of prefix, from_key, range_end")
+        raise ValueError("pass only one of prefix, from_key, range_end")
     if prefix:
         start = namespace + raw
         return (start, prefix_end(start)) if start else (EVERY_KEY, EVERY_KEY)
@@ -66,5 +68,5 @@ def resolve(
             return namespace + raw or EVERY_KEY, prefix_end(namespace) if namespace else EVERY_KEY
         return namespace + raw or EVERY_KEY, namespace + end
     if not raw:
-        raise ValueError("the key is empty: give a key, or prefix=True for all keys")
+        raise ValueError("the key is empty: pass a key, or prefix=True for all keys")
     return namespace + raw, b""

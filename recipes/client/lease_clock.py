@@ -1,12 +1,12 @@
-"""The local view of a lease: until when its holder may believe in it. Pure; time arrives as an argument.
+"""The client-side lease state machine: how long the holder can rely on its lease. Sans-I/O; time is an argument.
 
-The deadline is the *sending* time of the last acknowledged renewal plus the TTL: the server's own count began no
-earlier, so the holder stops believing before the server can give the lease away. ::
+The deadline is the *send* time of the last acknowledged renewal plus the TTL. The server's timer started no earlier, so
+the holder considers the lease lost before the server can expire it. ::
 
     CONNECTED --(nothing acknowledged for ttl/2)--> SUSPENDED --(acknowledged)--> CONNECTED
         either --(deadline passed, or the server says the lease is gone)--> LOST, which is final
 
-The one object shared between the thread that renews and the one that asks; a lock guards the transitions.
+This is the only object shared between the renewing thread and its readers; a lock guards the transitions.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from enum import Enum
 
 
 class SessionState(Enum):
-    """What the holder of a session may believe."""
+    """The state of a session, as known to the client."""
 
     CONNECTED = "connected"
-    """The lease lives, and a recent renewal was acknowledged."""
+    """The lease is alive, and a recent renewal was acknowledged."""
 
     SUSPENDED = "suspended"
-    """A renewal is overdue; the lease lives until its deadline at least, perhaps it is renewed in time."""
+    """A renewal is overdue. The lease is valid at least until its deadline, and may still be renewed."""
 
     LOST = "lost"
-    """The lease is gone, or may be; final."""
+    """The lease is gone, or may be. This state is final."""
 
 
 class LeaseClock:
-    """Deadline and state of one lease.
+    """The deadline and state of one lease.
 
     Args:
-        ttl: Seconds the lease lives from a renewal on.
-        sent_at: When the request that made it was sent, in seconds of :func:`now`.
+        ttl: Seconds that the lease lives after a renewal.
+        sent_at: When the grant request was sent, by :func:`now`.
 
     Attributes:
-        grace: Seconds beyond ttl/2 until a renewal is overdue, where a proxy delays them. The deadline does not move.
+        grace: Seconds beyond TTL/2 before a renewal is overdue, to allow for a proxy. Does not move the deadline.
     """
 
     __slots__ = ("_lock", "_reason", "acknowledged_at", "grace", "ttl")
@@ -47,30 +47,29 @@ class LeaseClock:
         self.acknowledged_at = sent_at
         self.grace = 0.0
         self._reason: str | None = None
-        self._lock = threading.RLock()  # a signal's handler may ask while its thread is asking
+        self._lock = threading.RLock()  # reentrant: a signal handler may interrupt a reader
 
     @property
     def reason(self) -> str | None:
-        """Why it is lost, None while it is not known to be."""
+        """Why the lease is lost, or None if it is not known to be lost."""
         return self._reason
 
     @property
     def deadline(self) -> float:
-        """The moment from which on the lease may be gone."""
+        """The earliest time at which the lease may expire."""
         return self.acknowledged_at + self.ttl
 
     @property
     def suspends_at(self) -> float:
-        """The moment at which a renewal is overdue."""
+        """The time at which a renewal becomes overdue."""
         return self.acknowledged_at + self.ttl / 2 + self.grace
 
     def acknowledge(self, sent_at: float, ttl: float, now: float) -> SessionState:
-        """Take note of a renewal the server acknowledged.
+        """Record a renewal that the server acknowledged.
 
         Args:
-            sent_at: When it was sent.
-            ttl: The TTL the server answered.
-            now: The present.
+            sent_at: When the renewal was sent.
+            ttl: The TTL in the server's response.
         """
         with self._lock:
             if self._state(now) is not SessionState.LOST and sent_at >= self.acknowledged_at:
@@ -87,7 +86,7 @@ class LeaseClock:
             return True
 
     def state(self, now: float) -> SessionState:
-        """Return the state at ``now``, which must not go back; LOST sticks."""
+        """Return the state at ``now``, which must be monotonic. LOST is final."""
         if now < self.acknowledged_at + self.ttl / 2 and self._reason is None:  # hot, and changes nothing
             return SessionState.CONNECTED
         with self._lock:
@@ -106,4 +105,4 @@ def _boottime() -> float:
 
 
 now = _boottime if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
-"""Seconds that never go back and that count while the machine sleeps, as the server's do."""
+"""A monotonic clock that keeps counting while the machine is suspended, as the server's clock does."""

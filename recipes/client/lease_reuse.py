@@ -1,8 +1,8 @@
-"""Leases that a client keeps for its next lock, which then needs neither a grant nor a revocation.
+"""A pool of spare leases, so that a client's next lock needs neither a grant nor a revocation.
 
-A spare lease has no key, and serves one holder at a time. It is renewed like any other, and revoked when nobody has
-taken it for :data:`IDLE_SECONDS`, or when the client is closed. Its time is kept on the lease loop, so it ends
-even if the application's loop has stopped.
+A spare lease has no keys and serves one holder at a time. It is renewed like any other, and revoked after
+:data:`IDLE_SECONDS` without use or when the client is closed. Its timer runs on the lease loop, so it is revoked even
+if the application's loop has stopped.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from recipes.client.keepalive import KeepaliveHub, LeaseKeeper
 from recipes.client.lease_clock import now
 
 IDLE_SECONDS = 2.0
-"""How long a lease waits for the next lock. Who locks less often does not notice two more requests."""
+"""How long a spare lease is kept. A client that locks less often does not notice two extra requests."""
 
 AGE_SECONDS_MAX = 30.0
-"""An older lease is not kept again: a key that another process has attached to it is not to stay for ever."""
+"""Older leases are not reused, so that a key attached by another process does not live forever."""
 
 
 class Spare(NamedTuple):
@@ -31,10 +31,10 @@ class Spare(NamedTuple):
 
 
 class SpareLeases:
-    """The spare leases of one client, by ttl; for any thread.
+    """One client's spare leases, by TTL. Thread-safe.
 
     Args:
-        hub: What renews them.
+        hub: The hub that renews them.
     """
 
     def __init__(self, hub: KeepaliveHub) -> None:
@@ -45,7 +45,7 @@ class SpareLeases:
         self._closed = False
 
     def take(self, ttl: int) -> Spare | None:
-        """Return the lease that was kept last, so that those beyond the need run out; None when there is none."""
+        """Return the most recently released lease, or None. LIFO order lets surplus leases time out."""
         with self._lock:
             spares = self._by_ttl.get(ttl)
             return spares.pop() if spares else None
@@ -56,7 +56,7 @@ class SpareLeases:
         with self._lock:
             if self._closed or present - granted_at > AGE_SECONDS_MAX:
                 return False
-            keeper.notify = lambda _: None  # who takes it looks at its clock
+            keeper.notify = lambda _: None  # the next holder checks its clock
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
             if not self._sweeping:
                 self._sweeping = True
@@ -64,7 +64,7 @@ class SpareLeases:
         return True
 
     def revoke(self, idle_seconds: float = 0.0) -> None:
-        """Revoke, in the background, those that nobody has taken for so long."""
+        """Revoke, in the background, the leases that have been idle for ``idle_seconds``."""
         with self._lock:
             limit = now() - idle_seconds
             for ttl, spares in list(self._by_ttl.items()):
@@ -76,12 +76,12 @@ class SpareLeases:
                     del self._by_ttl[ttl]
 
     def close(self) -> None:
-        """Revoke all, and keep no more."""
+        """Revoke all spare leases and stop accepting new ones."""
         self._closed = True
         self.revoke()
 
     def _sweep_later(self) -> None:
-        # Not at once: a busy client has taken the lease again by then, and each release would wake this loop anew.
+        # Delayed: a busy client reuses the lease immediately, and each release would then wake this loop again.
         lease_loop().call_later(IDLE_SECONDS / 4, self._sweep)
 
     def _sweep(self) -> None:

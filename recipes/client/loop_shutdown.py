@@ -1,8 +1,8 @@
-"""Ending the library's last tasks when the application's loop ends, also if nobody closed the client.
+"""Cancels the library's remaining tasks when the application's loop shuts down, even if the client was not closed.
 
-``asyncio.run`` cancels every task once. A task that is begun during that cleanup, to give something back or to follow
-again, stays pending, and is reported with tracebacks behind the program's own error. After the tasks ``asyncio.run``
-closes asynchronous generators, which is the only notice of its end that a loop gives. So one generator waits for that.
+``asyncio.run`` cancels every task once. A task started during that cleanup, to release or resync something, stays
+pending and is logged with a traceback after the program's own error. ``asyncio.run`` then closes asynchronous
+generators, which is the only shutdown notification a loop provides, so one generator serves as the hook.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from recipes.client.background import CLEANUP_ROUNDS
 from recipes.client.background_cleanup import CUT_OFF
 
 ROUND_SECONDS_MAX = 0.2
-"""How long cancelled tasks may take to end before they are cancelled again."""
+"""How long cancelled tasks may take to finish before they are cancelled again."""
 
 _sweepers: WeakValueDictionary[asyncio.AbstractEventLoop, AsyncGenerator[None]] = WeakValueDictionary()
 
 
 def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
-    """Have the library's tasks ended with the running loop, as long as somebody keeps what this returns."""
+    """Cancel the library's tasks when the running loop shuts down. The caller must keep the returned object alive."""
     sweeper = _sweepers.get(loop)
     if sweeper is None:
         sweeper = _sweepers[loop] = _sweeper()
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(finalizer=lambda _: None)  # being collected is not the end of the loop
+        sys.set_asyncgen_hooks(finalizer=lambda _: None)  # garbage collection is not a loop shutdown
         try:
             with suppress(StopIteration):
                 sweeper.asend(None).send(None)
@@ -47,7 +47,7 @@ async def _sweeper() -> AsyncGenerator[None]:
 async def _sweep() -> None:
     this = asyncio.current_task()
     assert this is not None
-    # Other generators are being closed beside this one, and may need the client to give back what they hold.
+    # Other generators are being closed concurrently, and may need the client to release their resources.
     if closing := [task for task in asyncio.all_tasks() - {this} if type(task.get_coro()) is type(this.get_coro())]:
         await asyncio.wait(closing)
     for _ in range(CLEANUP_ROUNDS):

@@ -1,6 +1,6 @@
-"""What operators do to a cluster and its members.
+"""Maintenance operations on a cluster and its members.
 
-Some of it concerns one member, which ``endpoint=`` names; without it, the one that the client is connected to.
+Per-member operations take ``endpoint=``, which defaults to the member that the client is connected to.
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ _TYPES: dict[AlarmKind, rpc_pb2.AlarmType.ValueType] = {"nospace": rpc_pb2.NOSPA
 _KINDS = {number: kind for kind, number in _TYPES.items()}
 
 DIGEST_BYTES = hashlib.sha256().digest_size
-"""A snapshot ends with the SHA-256 of all that stands before."""
+"""A snapshot ends with the SHA-256 of all preceding bytes."""
 
 SNAPSHOT_SILENCE_SECONDS_MAX = 60.0
-"""How long a member may take for the next piece of a snapshot."""
+"""The timeout for each chunk of a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """The state of one member.
+    """The status of one member.
 
     Attributes:
-        member_id: Who it is.
-        leader_id: Who leads as far as it knows, 0 for nobody.
-        version: The version of its software, as an etcd version.
-        revision: The store's revision at this member.
-        db_size_bytes: Size of its data on disk.
-        db_size_in_use_bytes: What of that is in use; defragmenting frees the rest.
-        raft_term: The term of the Raft log.
-        raft_index: The last entry known to be committed.
-        raft_applied_index: The last entry that was applied.
-        is_learner: It does not vote yet.
-        errors: What is wrong with it, in its own words.
-        db_size_quota_bytes: At which size it refuses writes; 0 when it does not say, as before etcd 3.6.
+        member_id: The member's ID.
+        leader_id: The leader's ID as known to this member, or 0 if there is none.
+        version: The server version, as an etcd version.
+        revision: The store's revision on this member.
+        db_size_bytes: The size of the database on disk.
+        db_size_in_use_bytes: The part of that size in use; defragmenting frees the rest.
+        raft_term: The current Raft term.
+        raft_index: The commit index.
+        raft_applied_index: The applied index.
+        is_learner: Whether the member is a non-voting learner.
+        errors: The errors that the member reports.
+        db_size_quota_bytes: The size at which writes are rejected; 0 if not reported, as before etcd 3.6.
     """
 
     member_id: int
@@ -70,18 +70,18 @@ class MemberStatus:
 
     @property
     def is_leader(self) -> bool:
-        """Whether it leads."""
+        """Whether this member is the leader."""
         return self.member_id == self.leader_id
 
 
 @dataclass(frozen=True, slots=True)
 class KvHash:
-    """A member's hash over its key-values; equal on all members that give the same two revisions.
+    """A hash of a member's key-values. Members that report the same two revisions must have the same hash.
 
     Attributes:
         hash: The hash.
-        revision: Up to which revision it counts.
-        compact_revision: From which revision on.
+        revision: The last revision included.
+        compact_revision: The revision at which the hashed history starts.
     """
 
     hash: int
@@ -91,11 +91,11 @@ class KvHash:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """An alarm of a member. ``nospace``: writes are refused; ``corrupt``: everything is.
+    """An alarm raised by a member. ``nospace`` blocks writes; ``corrupt`` blocks all requests.
 
     Attributes:
-        member_id: Whose it is.
-        kind: What it is about.
+        member_id: The ID of the member that raised it.
+        kind: The alarm type.
     """
 
     member_id: int
@@ -103,7 +103,7 @@ class Alarm:
 
 
 class Maintenance:
-    """Status, defragmentation, snapshots, alarms, the leader's place; made by ``client.maintenance``."""
+    """Status, defragmentation, snapshots, alarms and leadership transfer, available as ``client.maintenance``."""
 
     def __init__(self, config: ChannelConfig, channel: Channel) -> None:
         self._config = config
@@ -112,7 +112,7 @@ class Maintenance:
 
     @asynccontextmanager
     async def _at(self, endpoint: str | None) -> AsyncIterator[Rpc]:
-        """Calls to one member alone."""
+        """Yield an ``Rpc`` for a single member."""
         if endpoint is None:
             yield self._rpc
             return
@@ -123,7 +123,7 @@ class Maintenance:
             await channel.close()
 
     async def status(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> MemberStatus:
-        """Return the state of a member."""
+        """Return a member's status."""
         async with self._at(endpoint) as rpc:
             raw = await rpc.maintenance.status(rpc_pb2.StatusRequest(), timeout=timeout)
         return MemberStatus(
@@ -142,18 +142,18 @@ class Maintenance:
         )
 
     async def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
-        """Give free space in a member's data back to the disk. The member may not answer others meanwhile."""
+        """Release a member's unused database space to the file system. The member may not serve requests meanwhile."""
         async with self._at(endpoint) as rpc:
             await rpc.maintenance.defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
 
     async def hash_kv(
         self, endpoint: str | None = None, *, revision: int = 0, timeout: float | timedelta | None = None
     ) -> KvHash:
-        """Return a member's hash over its key-values, to compare members with.
+        """Return a hash of a member's key-values, for comparison with other members.
 
         Args:
             endpoint: The member.
-            revision: Up to this revision; its newest when 0.
+            revision: The last revision to include, or 0 for the latest.
             timeout: Deadline in seconds.
         """
         async with self._at(endpoint) as rpc:
@@ -161,20 +161,20 @@ class Maintenance:
         return KvHash(raw.hash, revision or raw.header.revision, raw.compact_revision)
 
     async def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
-        """Save a copy of a member's data.
+        """Save a snapshot of a member's data to a file.
 
-        The file appears under its name when it is whole, checked and on disk; until then it is ``<path>.part``. Only
-        its owner can read it, since it holds everything.
+        The snapshot is written to ``<path>.part`` and renamed once it is complete, verified and synced. The file is
+        readable only by its owner, since it contains all data.
 
         Args:
-            path: The file; one that exists is replaced.
+            path: The destination. An existing file is replaced.
             endpoint: The member.
 
         Returns:
             The file's size in bytes.
 
         Raises:
-            ClientError: the member failed, or what came was damaged; nothing is left behind.
+            ClientError: the member failed, or the snapshot was corrupt. No file is left behind.
             OSError: the file could not be written.
         """
         target = Path(path)
@@ -194,29 +194,29 @@ class Maintenance:
         return size
 
     async def alarms(self, *, timeout: float | timedelta | None = None) -> tuple[Alarm, ...]:
-        """Return the alarms that are on."""
+        """Return the active alarms."""
         request = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
         response = await self._rpc.maintenance.alarm(request, timeout=timeout, read_only=True)
         return tuple(Alarm(raw.memberID, _KINDS[raw.alarm]) for raw in response.alarms if raw.alarm in _KINDS)
 
     async def disarm(self, alarm: Alarm, *, timeout: float | timedelta | None = None) -> None:
-        """Switch an alarm off, after its cause was removed."""
+        """Deactivate an alarm. Fix its cause first."""
         request = rpc_pb2.AlarmRequest(
             action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=alarm.member_id, alarm=_TYPES[alarm.kind]
         )
         await self._rpc.maintenance.alarm(request, timeout=timeout)
 
     async def move_leader(self, member: int | Member, *, timeout: float | timedelta | None = None) -> None:
-        """Have another member lead.
+        """Transfer leadership to another member.
 
-        Only the leader can do that; it is looked for among the client's endpoints.
+        The request must go to the leader, so the leader must be one of the client's endpoints.
 
         Args:
-            member: Who is to lead.
-            timeout: Deadline of each call in seconds.
+            member: The new leader.
+            timeout: Deadline for each request, in seconds.
 
         Raises:
-            UnavailableError: the leader is at none of the endpoints, or there is none.
+            UnavailableError: there is no leader, or it is not among the endpoints.
         """
         target = member.id if isinstance(member, Member) else member
         for endpoint in self._config.endpoints:
@@ -229,14 +229,16 @@ class Maintenance:
                     await rpc.maintenance.move_leader(rpc_pb2.MoveLeaderRequest(targetID=target), timeout=timeout)
                 return
         names = ", ".join(map(str, self._config.endpoints))
-        raise UnavailableError(f"no leader found at {names}: name every member of the cluster when making the client")
+        raise UnavailableError(
+            f"no leader found at {names}: list every member of the cluster in the client's endpoints"
+        )
 
 
 async def read_snapshot(rpc: Rpc) -> AsyncGenerator[bytes]:
-    """Yield the parts of a member's snapshot; the digest at its end is part of the file, as tools expect.
+    """Yield the chunks of a member's snapshot, including the trailing digest that tools expect in the file.
 
     Raises:
-        ClientError: the member failed, or what came was damaged.
+        ClientError: the member failed, or the snapshot was corrupt.
     """
     for last_try in (False, True):
         try:
@@ -244,7 +246,7 @@ async def read_snapshot(rpc: Rpc) -> AsyncGenerator[bytes]:
                 async for part in parts:
                     yield part
             return
-        except ClientError as error:  # servers look at the token before the first part
+        except ClientError as error:  # servers check the token before the first chunk
             if last_try or not (wants_login(error.message) and rpc._channel.doubt_token()):
                 raise
 
@@ -266,17 +268,15 @@ async def _checked_parts(rpc: Rpc) -> AsyncGenerator[bytes]:
             tail = tail[-DIGEST_BYTES:]
             yield message.blob
     except TimeoutError:
-        raise DeadlineExceededError(f"the snapshot stopped for {SNAPSHOT_SILENCE_SECONDS_MAX:g} s") from None
+        raise DeadlineExceededError(f"the snapshot stalled for {SNAPSHOT_SILENCE_SECONDS_MAX:g} s") from None
     finally:
         stream.cancel()
     if tail != digest.digest():
-        raise ClientError(
-            Code.DATA_LOSS, f"the snapshot was damaged on its way: the checksum after {size} bytes is wrong"
-        )
+        raise ClientError(Code.DATA_LOSS, f"the snapshot was damaged in transit: checksum mismatch after {size} bytes")
 
 
 async def _receive(rpc: Rpc, file: BinaryIO) -> int:
-    """Write a snapshot as it comes, and return its size."""
+    """Stream a snapshot to a file and return its size."""
     size = 0
     async with aclosing(read_snapshot(rpc)) as parts:
         async for part in parts:

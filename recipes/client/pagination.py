@@ -1,11 +1,11 @@
-"""A whole range of any size, as of one revision, for those who keep it: views, caches, configurations.
+"""Reads a range of any size at a single revision, for views, caches and configurations.
 
-The first keys come as a plain answer, which for most ranges is all. What is left of a large one comes as a stream
-(``KV.RangeStream``), so that neither side holds a huge message. Servers before etcd 3.7 have no such call: there, and
-whenever a stream breaks, reading goes on with pages at the same revision.
+The first page is a plain Range request, which covers most ranges. The rest of a large range is streamed
+(``KV.RangeStream``), so that neither side buffers a huge message. Before etcd 3.7, which added that call, and whenever
+a stream breaks, reading continues with pages at the same revision.
 
-Readers take everything at once. For a program that reads at its own pace there is ``Client.scan``: a stream that nobody
-reads would hold up its connection.
+Callers consume everything immediately. To read at your own pace use ``Client.scan``, because an unread stream would
+stall its connection.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from recipes.errors import ClientError, CompactedError, DeadlineExceededError
 logger = logging.getLogger("recipes.client.listing")
 
 PAGE_KEYS = 1000
-"""Keys of the first answer, and of each page."""
+"""The number of keys per page, including the first."""
 
 PART_SECONDS = 10.0
-"""How long a server may take for the next part of a stream."""
+"""The timeout for each chunk of a stream."""
 
 
 class _Found:
-    """What a listing has so far."""
+    """The keys collected so far."""
 
     def __init__(self, only_keys: Callable[[bytes], bool] | None) -> None:
         self._is_wanted = only_keys
@@ -46,13 +46,13 @@ class _Found:
 async def list_range(
     rpc: Rpc, key: bytes, end: bytes, *, revision: int = 0, only_keys: Callable[[bytes], bool] | None = None
 ) -> tuple[dict[bytes, kv_pb2.KeyValue], int]:
-    """Return all keys of [key, end) and the revision as of which they were read: the newest, unless given.
+    """Return all keys in [key, end) and the revision of the read, which defaults to the latest.
 
-    With ``only_keys`` no values are read, and just the keys that it accepts are kept.
+    With ``only_keys``, no values are read and only the keys that it accepts are kept.
 
     Raises:
-        CompactedError: the given revision is too old.
-        ClientError: the servers refused, or cannot be reached.
+        CompactedError: the given revision has been compacted.
+        ClientError: the cluster rejected the request or was unreachable.
     """
     wanted = revision
     while True:
@@ -66,12 +66,12 @@ async def list_range(
                     _, last = await _page(rpc, found, last, end, revision)
             return found.kvs, revision
         except CompactedError:
-            if wanted:  # otherwise it came between two parts: begin again
+            if wanted:  # otherwise the compaction happened between two pages: start over
                 raise
 
 
 async def _page(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) -> tuple[int, bytes | None]:
-    """Read a page; return its revision, and where the next part begins, None when there is none."""
+    """Read a page. Return its revision and the next start key, which is None after the last page."""
     request = rpc_pb2.RangeRequest(
         key=key, range_end=end, limit=PAGE_KEYS, revision=revision, keys_only=found.keys_only
     )
@@ -81,7 +81,7 @@ async def _page(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) 
 
 
 async def _stream(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int) -> bytes | None:
-    """Read the rest as a stream; return where to go on if it broke, None when everything came."""
+    """Stream the rest of the range. Return the key to resume from if the stream broke, or None if it completed."""
     try:
         async for part in stream_parts(
             rpc, rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision, keys_only=found.keys_only)
@@ -97,7 +97,7 @@ async def _stream(rpc: Rpc, found: _Found, key: bytes, end: bytes, revision: int
         if error.code == Code.UNIMPLEMENTED:
             rpc.streams_ranges = False
         else:
-            logger.info("a stream of keys broke, going on from %r: %s", key, error)
+            logger.info("range stream broke, resuming from %r: %s", key, error)
     return key
 
 
@@ -109,7 +109,7 @@ async def stream_parts(rpc: Rpc, request: rpc_pb2.RangeRequest) -> AsyncGenerato
                 async with asyncio.timeout(PART_SECONDS):
                     part = await stream.recv()
             except TimeoutError:
-                raise DeadlineExceededError(f"nothing came for {PART_SECONDS:g} s") from None
+                raise DeadlineExceededError(f"no data received for {PART_SECONDS:g} s") from None
             if part is None:
                 return
             yield part.range_response

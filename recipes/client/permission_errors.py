@@ -1,4 +1,4 @@
-"""What a user lacks who was refused: servers say only "permission denied"."""
+"""Explains which permission a request needs, since servers only report "permission denied"."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ Need = tuple[str, bytes, bytes]
 
 
 def missing_right(path: bytes, request: bytes, user: str) -> str:
-    """Say what a user may not do, and how that is granted.
+    """Describe the permission that a user lacks, and the command that grants it.
 
     >>> missing_right(b"/etcdserverpb.KV/Put", pb.PutRequest(key=b"services/payments").SerializeToString(), "deploy")
     'user deploy may not write services/payments: kvctl role grant-permission <role> write services/payments'
 
     Args:
-        path: The RPC that was refused.
-        request: Its serialized request.
-        user: The user's name; empty for one who is known by certificate.
+        path: The RPC that was denied.
+        request: The serialized request.
+        user: The user name; empty for a user authenticated by certificate.
     """
     who = f"user {user}" if user else "this user"
     needs = list(dict.fromkeys(_needs(path.rpartition(b"/")[2].decode(), request)))
     if not needs:
-        return f"{who} may not do this: it takes the role root, or rights to all keys of a lease"
+        return f"{who} may not do this: it requires the root role, or access to all keys of a lease"
     shown = [f"{kind} {_range(key, end)}" for kind, key, end in needs[:PARTS_SHOWN_MAX]]
     if len(needs) > 1:
         more = f" and {len(needs) - PARTS_SHOWN_MAX} more" if len(needs) > PARTS_SHOWN_MAX else ""
@@ -81,7 +81,7 @@ def _range(key: bytes, end: bytes) -> str:
 
 
 def _command(kind: str, key: bytes, end: bytes) -> str:
-    """Return the arguments that grant a right."""
+    """Return the ``grant-permission`` arguments for a range."""
     if key == b"\0" and end == EVERY_KEY:
         return f"{kind} '' --prefix"
     words = f"{kind} {shlex.quote(_text(key))}"

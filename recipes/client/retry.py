@@ -16,9 +16,8 @@ one and backs off::
         else:
             retry.reset()
 
-A loop that has to survive every error calls ``await retry.backoff(error)`` instead. A call whose caller should hear of
-a full store immediately passes ``on=is_outage``. :class:`recipes.client.session.Attempts` is a :class:`Retry` that a
-session bounds.
+A loop that has to survive every error calls ``await retry.backoff(error)`` instead. To fail fast on a full store, pass
+``on=is_outage``. :class:`recipes.client.session.Attempts` is a :class:`Retry` bounded by a session's lifetime.
 
 The two predicates are defined beside the error tree, since applications use them too, and imported from here.
 
@@ -45,14 +44,15 @@ T = TypeVar("T")
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 2.0
-"""The backoff doubles between these, with jitter of up to half: after an outage a thousand clients do not arrive
-together, and none waits long for a server that is back."""
+"""Bounds of the exponential backoff. Jitter of up to half avoids a thundering herd after an outage, and the cap keeps
+clients from waiting long for a server that has recovered.
+"""
 
 _JITTER = random.SystemRandom()  # forked workers and programs that seed `random` must not retry in step
 
 
 def backoff_seconds(failures: int, rng: random.Random = _JITTER, most: float = BACKOFF_SECONDS_MAX) -> float:
-    """Return the delay after so many consecutive failures.
+    """Return the delay after ``failures`` consecutive failures.
 
     >>> [round(backoff_seconds(failures, random.Random(7)), 3) for failures in (0, 1, 2, 3, 99)]
     [0.0, 0.013, 0.026, 0.053, 1.324]
@@ -68,8 +68,8 @@ class Retry:
     Args:
         logger: Where failures are logged, as ``<what>: <error>; retrying``.
         what: The subject of those messages.
-        level: The log level of the first failure in a row; the following ones are logged at INFO. A full or overloaded
-            store is a warning the first time in any case.
+        level: The log level of the first failure in a row; the following ones are logged at INFO. The first failure
+            from a full or overloaded store is always a warning.
         on: Which errors :meth:`after` and :meth:`call` retry.
         seconds: How long to keep retrying; no limit by default.
         stop: Cuts the backoff short when set. The loop has to check it too.

@@ -1,12 +1,13 @@
-"""The raw protocol, typed: ``await client.rpc.kv.range(RangeRequest(...))`` returns a ``RangeResponse``.
+"""The typed raw protocol: ``await client.rpc.kv.range(RangeRequest(...))`` returns a ``RangeResponse``.
 
-One attribute a service, one callable a method, messages as in ``kvserver.proto``. No namespaces, no translation of
-results; failures are :class:`recipes.errors.ClientError`. Use it for what the client's own surface does not have.
+There is one attribute per service and one callable per method, with messages from ``kvserver.proto``. Keys are not
+namespaced and results are not wrapped; failures raise :class:`recipes.errors.ClientError`. Use this for features that
+the high-level client does not expose.
 
 >>> from kvserver.proto.rpc_pb2 import MemberListRequest
 >>> async def names(client):
-...     answer = await client.rpc.cluster.member_list(MemberListRequest())
-...     return [member.name for member in answer.members]
+...     response = await client.rpc.cluster.member_list(MemberListRequest())
+...     return [member.name for member in response.members]
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Response = TypeVar("Response", bound=Message)
 
 
 class UnaryCall(Generic[Request, Response]):
-    """One unary method: call it with a request, await the answer."""
+    """One unary method: call it with a request and await the response."""
 
     __slots__ = ("_channel", "_parse", "local", "path", "read_only", "request_type", "response_type")
 
@@ -62,13 +63,13 @@ class UnaryCall(Generic[Request, Response]):
 
         Args:
             request: The request message.
-            timeout: Deadline in seconds; the client's default when None.
-            read_only: This very request changes nothing (a txn of reads, say), so it may be repeated after a failure.
-            local: One member may answer it alone, also while it has no leader.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
+            read_only: This request changes nothing (a read-only txn, for example), so it can be retried.
+            local: A single member can serve the request, even without a leader.
 
         Raises:
-            OutcomeUnknownError: a write was sent and its answer lost.
-            ClientError: any other failure; code and text are the server's.
+            OutcomeUnknownError: a write was sent but its response was lost.
+            ClientError: any other failure; the code and message are the server's.
         """
         return self._parse(
             await self._channel.unary(
@@ -82,7 +83,7 @@ class UnaryCall(Generic[Request, Response]):
 
 
 class MessageStream(Generic[Request, Response]):
-    """A stream of messages in both directions; iterate over it or ``recv()``."""
+    """A bidirectional message stream. Iterate over it, or call ``recv()``."""
 
     __slots__ = ("_parse", "_stream")
 
@@ -95,7 +96,7 @@ class MessageStream(Generic[Request, Response]):
         self._stream.send(request.SerializeToString())
 
     def half_close(self) -> None:
-        """Say that nothing more will be sent."""
+        """Close the sending side of the stream."""
         self._stream.half_close()
 
     async def recv(self) -> Response | None:
@@ -111,7 +112,7 @@ class MessageStream(Generic[Request, Response]):
         return None if message is None else self._parse(message)
 
     def cancel(self) -> None:
-        """End the stream at once; harmless when it has ended."""
+        """Cancel the stream. Does nothing if it has already ended."""
         self._stream.cancel()
 
     async def __aiter__(self) -> AsyncIterator[Response]:
@@ -120,7 +121,7 @@ class MessageStream(Generic[Request, Response]):
 
 
 def stream_error(error: GrpcError) -> ClientError:
-    """Return a stream's failure as an error of the recipes."""
+    """Convert a stream's gRPC error to a :class:`~recipes.errors.ClientError`."""
     return client_error(error.code, error.message)
 
 
@@ -168,7 +169,7 @@ class LeaseRpc:
 
 
 class ClusterRpc:
-    """The members of the cluster."""
+    """The cluster membership service."""
 
     def __init__(self, channel: Channel) -> None:
         self.member_add = UnaryCall(
@@ -194,7 +195,7 @@ class ClusterRpc:
 
 
 class HealingRpc:
-    """A cluster that heals itself; genuine etcd answers UNIMPLEMENTED."""
+    """kvserver's self-healing service; etcd returns UNIMPLEMENTED."""
 
     def __init__(self, channel: Channel) -> None:
         self.report = UnaryCall(
@@ -211,7 +212,7 @@ class HealingRpc:
 
 
 class MaintenanceRpc:
-    """What operators do to one member; the snapshot stream is :meth:`Rpc.snapshot`."""
+    """The maintenance service; the snapshot stream is :meth:`Rpc.snapshot`."""
 
     def __init__(self, channel: Channel) -> None:
         self.alarm = UnaryCall(channel, b"/etcdserverpb.Maintenance/Alarm", rpc_pb2.AlarmRequest, rpc_pb2.AlarmResponse)
@@ -407,14 +408,14 @@ class Rpc:
         self.locate = UnaryCall(
             channel, b"/kvserverpb.Times/Locate", times_pb2.LocateRequest, times_pb2.LocateResponse, read_only=True
         )
-        """When revisions were written; etcd answers UNIMPLEMENTED."""
+        """Maps between revisions and their write times; etcd returns UNIMPLEMENTED."""
         self.streams_ranges = True
-        """Whether the servers are not known to lack :meth:`range_stream`."""
+        """False once the servers are known not to support :meth:`range_stream`."""
 
     async def range_stream(
         self, request: rpc_pb2.RangeRequest
     ) -> MessageStream[rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse]:
-        """Ask for a range in parts; servers before etcd 3.7 answer UNIMPLEMENTED."""
+        """Stream a range in chunks; servers before etcd 3.7 return UNIMPLEMENTED."""
         stream: MessageStream[rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse] = MessageStream(
             await self._channel.stream(b"/etcdserverpb.KV/RangeStream"), rpc_pb2.RangeStreamResponse
         )
@@ -437,7 +438,7 @@ class Rpc:
     async def snapshot(
         self, request: rpc_pb2.SnapshotRequest | None = None
     ) -> MessageStream[rpc_pb2.SnapshotRequest, rpc_pb2.SnapshotResponse]:
-        """Ask one member for a snapshot of its data."""
+        """Stream a snapshot of one member's data."""
         stream: MessageStream[rpc_pb2.SnapshotRequest, rpc_pb2.SnapshotResponse] = MessageStream(
             await self._channel.stream(b"/etcdserverpb.Maintenance/Snapshot", local=True), rpc_pb2.SnapshotResponse
         )
@@ -448,7 +449,7 @@ class Rpc:
     async def observe(
         self, request: election_pb2.LeaderRequest
     ) -> MessageStream[election_pb2.LeaderRequest, election_pb2.LeaderResponse]:
-        """Follow the leaders of an election through the server's election service."""
+        """Observe an election's leaders through the server's election service."""
         stream: MessageStream[election_pb2.LeaderRequest, election_pb2.LeaderResponse] = MessageStream(
             await self._channel.stream(b"/v3electionpb.Election/Observe"), election_pb2.LeaderResponse
         )

@@ -1,11 +1,11 @@
-"""What time the servers have, for recipes whose keys name a time: timetables, delayed items.
+"""Cluster time, for recipes whose keys contain a timestamp: cron schedules and delayed items.
 
-Machines that act on the same keys need the same time, and one of them may have a wrong clock. The servers' clocks
-decide: the median of what the members say (:mod:`recipes.client.http_date`). While this machine's own clock is within
-:data:`OWN_CLOCK_SECONDS_OFF_MAX` of that, it counts, being finer than the whole seconds of an HTTP date. Otherwise the
-servers' time does, carried on by the steady clock between two questions.
+Machines that act on the same keys must agree on the time, and any of them may have a wrong clock. The reference is the
+median of the members' clocks (:mod:`recipes.client.http_date`). The local clock is used while it is within
+:data:`OWN_CLOCK_SECONDS_OFF_MAX` of that, because it is more precise than an HTTP date's whole seconds. Otherwise
+cluster time is used, extrapolated with the monotonic clock between samples.
 
-Servers that do not speak HTTP on the client port leave this machine's clock, and one warning in the log.
+If the servers do not serve HTTP on the client port, the local clock is used and one warning is logged.
 """
 
 from __future__ import annotations
@@ -30,39 +30,39 @@ if TYPE_CHECKING:
 logger = logging.getLogger("recipes.client.servertime")
 
 OWN_CLOCK_SECONDS_OFF_MAX = 2.0
-"""How far this machine's clock may be from the servers' time and still count."""
+"""The maximum skew from cluster time at which the local clock is still used."""
 
 ASKED_AGAIN_SECONDS = 600.0
-"""The servers are asked so often: a clock that nobody sets drifts by some ten milliseconds meanwhile."""
+"""The sampling interval. An unsynchronized clock drifts by tens of milliseconds in this time."""
 
 ASKED_AGAIN_AFTER_FAILURE_SECONDS = 30.0
 
 CLOCK_WAS_SET_SECONDS = 1.0
-"""When this machine's clock moved so far against the steady one, somebody set it, and the servers are asked again."""
+"""A jump of the wall clock this large, relative to the monotonic clock, means it was set, and triggers a new sample."""
 
 ANSWER_SECONDS_MAX = 2.0
-"""How long a caller waits for the servers' answers at most."""
+"""The timeout for sampling the members' clocks."""
 
 LATECOMERS_SECONDS = 0.2
-"""How long the other members are waited for once more than half have answered."""
+"""How long to wait for the remaining members once a majority has responded."""
 
 TICK_SECONDS_MAX = 1.2
-"""A server's next second begins within this time; it is looked for only if this machine's clock is wrong."""
+"""How long to poll for a server's next second boundary. Needed only if the local clock is wrong."""
 
 TICK_LOOK_SECONDS = 0.1
 
 
 async def servers_now(client: Client) -> float:
-    """Return the servers' time in seconds since 1970.
+    """Return the cluster's time as a Unix timestamp.
 
-    It asks them rarely, which takes one exchange with each member, and never longer than about three seconds. It never
-    fails: without an answer, the last known time goes on, and before the first one this machine's clock counts.
+    The members are sampled rarely, with one request each, in at most about three seconds. This never fails: with no
+    response the last sample is extrapolated, and before the first sample the local clock is used.
     """
     return await clock_of(client).time()
 
 
 def clock_of(client: Client) -> ServersClock:
-    """Return the clock of a client's servers; views of one client share it."""
+    """Return a client's cluster clock, which its namespaced views share."""
     core = client._core
     clock = _clocks.get(core)
     if clock is None:
@@ -71,53 +71,53 @@ def clock_of(client: Client) -> ServersClock:
 
 
 class ServersClock:
-    """The time of the servers of one configuration, in seconds since 1970.
+    """One cluster's time, as a Unix timestamp.
 
     Args:
-        config: Where the servers are and how to reach them.
+        config: The endpoints and connection settings.
     """
 
     def __init__(self, config: ChannelConfig) -> None:
         self._config = config
         self._warned = False
         self._were_reached = False
-        self._ahead: float | None = None  # of the steady clock; None before the servers have said anything
-        self._own_ahead = 0.0  # the same of this machine's clock, when the servers were asked last
+        self._ahead: float | None = None  # offset from the monotonic clock; None before the first sample
+        self._own_ahead = 0.0  # the local wall clock's offset at the last sample
         self._ask_at = 0.0
         self._asking = asyncio.Lock()
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """What is known stays true in a forked child; a question under way is the parent's."""
+        """Keep the known offset in a forked child; a sample in progress belongs to the parent."""
         self._asking = asyncio.Lock()
 
     async def time(self) -> float:
-        """Return the servers' time, asking them if they were not asked for a while."""
+        """Return the cluster's time, sampling it first if the last sample is old."""
         if self._should_ask():
             async with self._asking:
-                if self._should_ask():  # nobody else has meanwhile
+                if self._should_ask():  # another task may have sampled meanwhile
                     await self._ask()
         return self.estimate()
 
     @property
     def is_told(self) -> bool:
-        """Whether a server has said what time it has; before, this machine's clock may be wrong."""
+        """Whether a server has reported its time. Until then the local clock is used, and may be wrong."""
         return self._ahead is not None
 
     @property
     def awaits_servers(self) -> bool:
-        """Whether the time may be unknown only because the servers were away; see :meth:`servers_reached`."""
+        """Whether the time may be unknown only because of an outage; see :meth:`servers_reached`."""
         return not self.is_told and not self._were_reached
 
     async def servers_reached(self) -> None:
-        """Take note that the servers have answered a request: if their time is unknown, they are asked once more."""
+        """Record that the cluster responded to a request, and sample its time again if that is still unknown."""
         async with self._asking:
             if self.awaits_servers:
                 await self._ask()
                 self._were_reached = True
 
     def estimate(self) -> float:
-        """Return the servers' time as far as it is known, without asking."""
+        """Return the current estimate of the cluster's time, without any I/O."""
         own, steady = time.time(), now()
         if self._ahead is None or abs(own - steady - self._ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
             return own
@@ -134,7 +134,7 @@ class ServersClock:
         if not readings:
             self._ask_at = steady + ASKED_AGAIN_AFTER_FAILURE_SECONDS
             return
-        # Where two halves disagree, this machine's own clock has the casting vote.
+        # With an even number of members, the local clock breaks the tie.
         votes: list[tuple[float, Endpoint | None]] = [
             ((reading.ahead_min + reading.ahead_max) / 2, endpoint) for endpoint, reading in readings.items()
         ]
@@ -146,7 +146,8 @@ class ServersClock:
         else:
             self._ahead = await self._narrowed(endpoint, readings[endpoint])
             logger.warning(
-                "this machine's clock is %.1f s %s the servers' time, which counts for timetables and delays; see %s",
+                "this machine's clock is %.1f s %s the servers' time, which is used for cron schedules and "
+                "delays; see %s",
                 abs(self._own_ahead - self._ahead),
                 "ahead of" if self._own_ahead > self._ahead else "behind",
                 TROUBLESHOOTING,
@@ -154,7 +155,7 @@ class ServersClock:
         self._ask_at = now() + ASKED_AGAIN_SECONDS
 
     async def _readings(self) -> dict[Endpoint, DateReading]:
-        """Ask all members at once; wait for the slow ones only a little."""
+        """Sample all members concurrently, waiting only briefly for stragglers."""
         tasks = {
             asyncio.ensure_future(read_date(self._config, endpoint)): endpoint for endpoint in self._config.endpoints
         }
@@ -180,13 +181,13 @@ class ServersClock:
         if not readings and not self._warned:
             self._warned = True
             logger.warning(
-                "no server says what time it has (%s): timetables and delays go by this machine's clock",
-                "; ".join(reasons) or f"no answer in {ANSWER_SECONDS_MAX:g} s",
+                "no server reported its time (%s): cron schedules and delays use this machine's clock",
+                "; ".join(reasons) or f"no response in {ANSWER_SECONDS_MAX:g} s",
             )
         return readings
 
     async def _narrowed(self, endpoint: Endpoint, first: DateReading) -> float:
-        """Return how far a server's time is ahead, to a tenth of a second: watch its next second begin."""
+        """Return a server's clock offset to within 0.1 s, by polling for its next second boundary."""
         least, most = first.ahead_min, first.ahead_max
         try:
             async with asyncio.timeout(TICK_SECONDS_MAX):
@@ -194,7 +195,7 @@ class ServersClock:
                     await asyncio.sleep(TICK_LOOK_SECONDS)
                     reading = await read_date(self._config, endpoint)
                     least, most = max(least, reading.ahead_min), min(most, reading.ahead_max)
-        except (OSError, NoDateError) as error:  # the time that passed is one of these
+        except (OSError, NoDateError) as error:  # TimeoutError is an OSError
             logger.debug("%s: its time is known to %.1f s: %s", endpoint, most - least, error)
         return (least + most) / 2
 

@@ -1,15 +1,15 @@
-"""A session: a lease kept alive, and honest about being lost.
+"""A session: a lease that is renewed automatically and reports its own loss.
 
-What a session keeps (a lock, a leadership, a registration) lives exactly as long as it does. The states and the
-deadline are those of :mod:`recipes.client.lease_clock`; the holder learns of a loss before the server can give
-its keys to somebody else, also when the whole process was stopped: a look at ``state``, ``lost.is_set()`` or
-``check()`` compares the clock, not a message.
+Keys attached to a session (locks, leaderships, registrations) live exactly as long as it does. The states and the
+deadline come from :mod:`recipes.client.lease_clock`. The holder detects a loss before the server can give its keys to
+another client, even if the whole process was paused, because ``state``, ``lost.is_set()`` and ``check()`` consult the
+clock instead of waiting for a message.
 
-The lease is renewed on a thread of its own, so an application whose loop is blocked keeps its session. With
-``tied_to_loop=True`` it is renewed on the application's loop: then a loop that hangs loses it, which is the better
-choice where "alive" is to mean "able to work".
+The lease is renewed on a separate thread, so an application keeps its session while its loop is blocked. With
+``tied_to_loop=True`` it is renewed on the application's loop, and a hung loop loses the session. Prefer that when
+"alive" should mean "able to work".
 
-``Attempts`` are the repeated attempts of the recipes at something that makes sense only while a session lives.
+``Attempts`` is the retry policy for operations that are meaningful only while a session is alive.
 """
 
 from __future__ import annotations
@@ -48,21 +48,21 @@ logger = logging.getLogger("recipes.session")
 Listener = Callable[[SessionState], object]
 
 TTL_SECONDS_MIN = 2
-"""The shortest TTL that servers grant; they raise shorter ones to their minimum."""
+"""The shortest TTL that servers grant; they round shorter ones up to their minimum."""
 
 TTL_SECONDS_MAX = 9_000_000_000
 """The longest TTL that servers grant."""
 
 ATTEMPT_SECONDS_MIN = 0.05
-"""An attempt gets so long at least: one that begins as its session ends is to fail for that reason."""
+"""The minimum timeout of an attempt, so that one started as its session expires fails for that reason."""
 
 
 def check_ttl(ttl: int | timedelta) -> int:
-    """Return a time to live in seconds if it is one.
+    """Validate a TTL and return it in seconds.
 
     Raises:
-        TypeError: it is no whole number.
-        ValueError: servers grant no such lease.
+        TypeError: the TTL is not an integer.
+        ValueError: the TTL is outside the range that servers grant.
     """
     return whole_seconds("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
 
@@ -72,10 +72,10 @@ def _surely() -> bool:
 
 
 class LostEvent(asyncio.Event):
-    """An event that is set when something is lost; asking it looks at the clock. It is true when it is set.
+    """An event that is set when a resource is lost. Checking it also checks the lease deadline. Truthy once set.
 
     Args:
-        probe: Returns whether the thing is lost now.
+        probe: Returns whether the resource is lost now.
     """
 
     def __init__(self, probe: Callable[[], bool]) -> None:
@@ -85,30 +85,30 @@ class LostEvent(asyncio.Event):
         self._callbacks: list[Callable[[], None]] = []
 
     def belongs_here(self) -> None:
-        """Take note that those that wait do so on this thread, if it was made on another."""
+        """Bind the event to the current thread, if it was created on another."""
         self._thread = threading.get_ident()
 
     def add_callback(self, callback: Callable[[], None]) -> None:
-        """Have ``callback()`` called once, when it is set."""
+        """Call ``callback()`` once when the event is set."""
         self._callbacks.append(callback)
 
     def remove_callback(self, callback: Callable[[], None]) -> None:
-        """Forget a callback, unless it was called already."""
+        """Remove a callback that has not been called yet."""
         if callback in self._callbacks:
             self._callbacks.remove(callback)
 
     def set(self) -> None:
-        """Set it, and call the callbacks."""
+        """Set the event and run its callbacks."""
         super().set()
-        self._probe = _surely  # it refers to the event's owner: a cycle that would be left to the collector
+        self._probe = _surely  # break the reference cycle with the event's owner
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback()
 
     def is_set(self) -> bool:
-        """Return whether it is lost; right even on the first step after the process was stopped for long.
+        """Return whether the resource is lost. Accurate even immediately after a long process pause.
 
-        May be asked on any thread. Those that wait are woken if it is asked on theirs; otherwise they are told soon.
+        Thread-safe. On the event's own thread this also wakes waiters; otherwise they are woken shortly afterwards.
         """
         if super().is_set():
             return True
@@ -126,8 +126,8 @@ class Session(Openable):
 
     Args:
         client: The client.
-        ttl: Seconds the lease outlives its last renewal; whole seconds, 2 at least.
-        tied_to_loop: Renew on the application's loop instead of a thread.
+        ttl: Whole seconds that the lease lives after its last renewal; at least 2.
+        tied_to_loop: Renew on the application's event loop instead of a separate thread.
 
     Attributes:
         lost: Set when the session is lost or closed.
@@ -145,23 +145,23 @@ class Session(Openable):
         self.lost = LostEvent(lambda: self.state is SessionState.LOST)
         self._tied = tied_to_loop
         self._lease_id = 0
-        self._is_wanted = True  # no more once its opening was given up; an attempt may still be under way
+        self._is_wanted = True  # False once open() is cancelled; an attempt may still be in flight
         self._clock: LeaseClock | None = None
         self._keeper: LeaseKeeper | None = None
         self._listeners: list[Listener] = []
         self._told = SessionState.CONNECTED
-        self._advice = "open a new one"  # a recipe with a session of its own has another
+        self._advice = "open a new one"  # recipes that own their session override this
         self._loop: asyncio.AbstractEventLoop | None = None
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Be lost in a forked child: the lease is the parent's, and goes on there."""
+        """Mark the session as lost in a forked child; the lease stays with the parent."""
         if self._clock is not None:
             self._clock = LeaseClock(self._clock.ttl, self._clock.acknowledged_at)
-            self._clock.lose("it belongs to the process from which this one was forked")
+            self._clock.lose("it belongs to the parent process, from before the fork")
             self._keeper = None
 
-    # what it is
+    # state
 
     @property
     @any_thread
@@ -175,7 +175,7 @@ class Session(Openable):
         return self._unnamed_lease_id()
 
     def _unnamed_lease_id(self) -> int:
-        """Return the lease's id, for a key that the caller will see deleted."""
+        """Return the lease ID without preventing its reuse. The caller must confirm that its key is deleted."""
         if self._clock is None:
             raise RuntimeError("the session is not open: enter it as a context manager, or call open() first")
         return self._lease_id
@@ -183,13 +183,13 @@ class Session(Openable):
     @property
     @any_thread
     def state(self) -> SessionState:
-        """The state at this moment."""
+        """The session's current state."""
         return SessionState.LOST if self._clock is None else self._clock.state(now())
 
     @property
     @any_thread
     def remaining(self) -> float:
-        """Seconds for which the session surely lives if no renewal comes; 0 when lost."""
+        """Seconds that the session is guaranteed to live without another renewal; 0 if lost."""
         clock = self._clock
         if clock is None or clock.reason is not None:
             return 0.0
@@ -197,26 +197,26 @@ class Session(Openable):
 
     @any_thread
     def check(self) -> None:
-        """Raise if the session is lost.
+        """Check that the session is still alive.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: the session is lost.
         """
         if self.state is SessionState.LOST:
             raise self.lost_error()
 
     def probe(self) -> None:
-        """Renew at once, and so learn soon whether the lease still lives; for when something casts doubt on it."""
+        """Trigger an immediate renewal, to find out quickly whether the lease still exists."""
         if self._keeper is not None:
             self._hub().poke(self._keeper)
 
     @property
     @any_thread
     def loss(self) -> str:
-        """Why the session is lost, as a part of a sentence; for messages."""
+        """Why the session is lost, as a clause for error messages."""
         if self._clock is None:
             return "its session was never opened"
-        self._clock.state(now())  # notices that the time is over
+        self._clock.state(now())  # detects an expired deadline
         return f"session {self._lease_id:x} is lost: {self._clock.reason}"
 
     @any_thread
@@ -227,31 +227,31 @@ class Session(Openable):
         return SessionLostError(f"{self.loss}; {self._advice}")
 
     def add_listener(self, listener: Listener) -> None:
-        """Have ``listener(state)`` called on the loop at each change of state.
+        """Call ``listener(state)`` on the loop after each state change.
 
-        It must not block; an ``async def`` is run as a task.
+        The listener must not block. An ``async def`` is run as a task.
         """
         check_function("listener", listener)
         self._listeners.append(listener)
 
     def remove_listener(self, listener: Listener) -> None:
-        """Stop calling a listener."""
+        """Remove a listener."""
         if listener in self._listeners:
             self._listeners.remove(listener)
 
-    # life
+    # lifecycle
 
     async def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Grant the lease and begin to keep it alive. Cancelling leaves no lease behind.
+        """Grant the lease and start keeping it alive. Cancelling the call leaves no lease behind.
 
         Args:
-            timeout: Seconds to try; the client's default when None.
+            timeout: Seconds to keep retrying. Defaults to the client's timeout.
 
         Raises:
-            ClientError: no lease could be had.
+            ClientError: the lease could not be granted.
         """
         if self._lease_id:
-            raise RuntimeError("a session is opened once: make a new Session")
+            raise RuntimeError("a session can be opened only once: create a new Session")
         self._loop = asyncio.get_running_loop()
         self.lost.belongs_here()
         self._lease_id = new_lease_id()
@@ -271,14 +271,14 @@ class Session(Openable):
             raise
 
     async def _grant(self, timeout: float) -> None:
-        """Grant the lease, under an id chosen here: a repeated attempt recognises an earlier one, or takes it back."""
+        """Grant the lease with a client-chosen ID, so that a retry can adopt or revoke an earlier attempt's lease."""
         deadline = now() + timeout
         retry = Retry(logger, "lease grant", seconds=timeout)
         first_sent_at = 0.0
         while True:
             sent_at = now()
             request = rpc_pb2.LeaseGrantRequest(TTL=self.ttl, ID=self._lease_id)
-            # Short attempts: the lease counts from the sending, and a long wait for a connection would use it up.
+            # Keep attempts short: the TTL counts from the send time, and a long wait for a connection would use it up.
             seconds = max(ATTEMPT_SECONDS_MIN, min(deadline - sent_at, self.ttl / 2))
             try:
                 ttl = (await self.client.rpc.lease.grant(request, timeout=seconds)).TTL
@@ -296,7 +296,7 @@ class Session(Openable):
             except ClientError as error:
                 if not (first_sent_at and error.code == Code.FAILED_PRECONDITION):
                     raise
-                # It exists: an earlier attempt made it, not before the first was sent.
+                # The lease exists: an earlier attempt created it, no earlier than first_sent_at.
                 if now() - first_sent_at < self.ttl / 2:
                     ttl, sent_at = self.ttl, first_sent_at
                     break
@@ -309,10 +309,10 @@ class Session(Openable):
         self._hub().add(self._keeper)
 
     async def close(self) -> None:
-        """Revoke the lease: everything it keeps is deleted at once. May be called again; survives cancellation.
+        """Revoke the lease, which deletes all its keys immediately. Idempotent, and completes even if cancelled.
 
-        While the servers are away this returns after the client's timeout, or soon after a cancellation. The lease is
-        then revoked in the background for as long as the client is open, and ends with its ttl otherwise.
+        If the cluster is unreachable, this returns after the client's timeout, or promptly if cancelled. The revocation
+        is then retried in the background while the client is open; failing that, the lease expires.
         """
         clock, keeper = self._clock, self._keeper
         if clock is None or keeper is None:
@@ -357,14 +357,14 @@ class Session(Openable):
 
 
 def new_lease_id() -> int:
-    """Return an id that no lease has."""
+    """Return a new random lease ID."""
     return (int.from_bytes(os.urandom(8)) >> 2) + 1
 
 
 def attempt_seconds(left: float) -> float:
-    """Return the timeout of a request for which so many seconds are left.
+    """Return the timeout for a request with ``left`` seconds remaining.
 
-    It is a header of the request, and client and node are faster with headers that they have seen. So it is rounded.
+    The value is rounded because it is sent as a header, and both client and server are faster with repeated headers.
 
     >>> attempt_seconds(4.9993), attempt_seconds(0.3), attempt_seconds(-1)
     (4.75, 0.3, 0.05)
@@ -373,15 +373,14 @@ def attempt_seconds(left: float) -> float:
 
 
 class Attempts(Retry):
-    """Retries of something that makes sense only while a session lives: no backoff or request outlasts it.
+    """A retry policy bounded by a session: no backoff or request outlasts the session.
 
-    The loop has to check the session before each attempt.
+    The loop must check the session before each attempt.
 
     Args:
-        session: The session.
         what: The subject of log messages; defaults to the session.
-        on: Which errors are retried.
-        seconds: How long to keep retrying; defaults to as long as the session lives.
+        on: Selects the errors to retry.
+        seconds: How long to keep retrying; defaults to the life of the session.
     """
 
     __slots__ = ("_session",)
@@ -399,7 +398,7 @@ class Attempts(Retry):
 
     @property
     def remaining(self) -> float:
-        """Seconds until the session or the time allowed ends."""
+        """Seconds until the session or the retry deadline expires."""
         return min(self._session.remaining, self._deadline - now())
 
     @property
@@ -409,5 +408,5 @@ class Attempts(Retry):
 
     @property
     def timeout(self) -> float:
-        """How many seconds the next attempt may take."""
+        """The timeout for the next attempt, in seconds."""
         return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self.remaining))

@@ -1,4 +1,4 @@
-"""How to reach the servers: one value, from which every connection of a client is made, on whatever loop."""
+"""Connection settings: one immutable value from which all of a client's connections are created, on any loop."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from recipes.client.tls import Tls, offer_http2, reloading_context
 
 @dataclass(frozen=True, slots=True)
 class SocketFile(Endpoint):
-    """A server behind a Unix socket, as ``kvctl`` takes them.
+    """A Unix socket endpoint, as accepted by ``kvctl``.
 
     Attributes:
-        path: The socket.
+        path: The socket's path.
     """
 
     path: str = ""
@@ -26,19 +26,19 @@ class SocketFile(Endpoint):
 
 @dataclass(frozen=True, slots=True)
 class ChannelConfig:
-    """How to reach the servers.
+    """The connection settings of a channel.
 
     Attributes:
-        endpoints: The servers.
-        timeout_seconds: Deadline of a call that names none.
-        dial_timeout_seconds: How long connecting to one endpoint may take.
-        tls: Context for TLS that offers HTTP/2, None when no endpoint needs it.
-        tls_always: Use TLS for every endpoint, not only for those whose address says ``https``.
-        server_name: The name that certificates have to show, if not the host of the address.
-        user: Name to authenticate with, None for no authentication.
+        endpoints: The server addresses.
+        timeout_seconds: The default deadline for each call.
+        dial_timeout_seconds: The connect timeout for each endpoint.
+        tls: A TLS context that offers HTTP/2, or None if no endpoint needs one.
+        tls_always: Use TLS for every endpoint, not only ``https`` ones.
+        server_name: The name to verify certificates against. Defaults to the endpoint's host.
+        user: The user name, or None for no authentication.
         password: The user's password.
-        token: What calls carry as long as no user has authenticated, None for nothing.
-        keepalive: Seconds until a silent server is pinged, and then given up; None for the usual ones.
+        token: The auth token to send until a user has authenticated, or None.
+        keepalive: The ping interval and ping timeout in seconds, or None for the defaults.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -63,15 +63,15 @@ class ChannelConfig:
         user: str | None = None,
         password: str = "",
     ) -> ChannelConfig:
-        """Make a configuration from addresses as people write them.
+        """Build a configuration from user-supplied options.
 
         Raises:
-            ValueError: an address, a timeout or a certificate makes no sense.
+            ValueError: an address, a timeout or a certificate is invalid.
         """
         if timeout <= 0 or dial_timeout <= 0:
             raise ValueError(f"timeout ({timeout}) and dial_timeout ({dial_timeout}) must be above 0 seconds")
         if password and not user:
-            raise ValueError("password= needs user=, the name that it belongs to")
+            raise ValueError("password= needs user=")
         parsed = parse_endpoints(endpoints)
         name = None
         always = tls is not None
@@ -81,13 +81,13 @@ class ChannelConfig:
         elif tls is None and any(endpoint.tls for endpoint in parsed):
             tls = Tls().context()
         elif tls is not None and not isinstance(tls, ssl.SSLContext):
-            raise TypeError(f"tls={tls!r}: give Tls(ca=..., cert=..., key=...) or an ssl.SSLContext")
+            raise TypeError(f"tls={tls!r}: expected Tls(ca=..., cert=..., key=...) or an ssl.SSLContext")
         return cls(parsed, timeout, dial_timeout, tls and offer_http2(tls), always, name, user, password)
 
     def only(self, endpoint: str | Endpoint) -> ChannelConfig:
-        """Return the same for one endpoint."""
+        """Return a copy of this configuration for a single endpoint."""
         return replace(self, endpoints=(endpoint,) if isinstance(endpoint, Endpoint) else parse_endpoints(endpoint))
 
     def tls_for(self, endpoint: Endpoint) -> ssl.SSLContext | None:
-        """Return the context for an endpoint, None for plain TCP."""
+        """Return an endpoint's TLS context, or None for plain TCP."""
         return self.tls if self.tls_always or endpoint.tls else None

@@ -1,14 +1,14 @@
-"""Telling the store that was followed from another one that took its place.
+"""Detects that the cluster's store was replaced.
 
-A store that was wiped, or restored from a backup, comes back at the same address, often with the same cluster id and
-term, and with a lower revision. A watch that is taken up again there waits for revisions that are long past for its
-reader, and hears nothing. So after each interruption one linearizable read, for all watches of a client together, asks
-for a record that is known, as of its own revision:
+A store that was wiped or restored from a backup comes back at the same address with a lower revision, often with the
+same cluster ID and term. A resumed watch would wait for revisions far ahead of that store and receive nothing. So after
+each interruption, one linearizable read per client fetches a known record at that record's revision. The store was
+replaced if:
 
-- the store's revision is below one that was seen before: a member that lags cannot answer so, another store does;
-- the record is not there, or is another one: the other store has already passed the old revision.
+- its revision is lower than one seen before, which a lagging member cannot report in a linearizable read; or
+- the record is missing or different, meaning that the new store has already passed the old revision.
 
-What must not live here: what follows from it (``watch``).
+Acting on the result belongs in ``watch``.
 """
 
 from __future__ import annotations
@@ -30,24 +30,22 @@ logger = logging.getLogger("recipes.client.storeidentity")
 _RANGE = b"/etcdserverpb.KV/Range"
 
 VALUE_BYTES_MAX = 4096
-"""Of larger records the value is neither read again nor compared: thousands of clients ask after an outage."""
+"""Larger values are neither reread nor compared, because thousands of clients check after an outage."""
 
 KEYS_TRIED_MAX = 3
-"""Keys to ask for when the servers let this user read some only."""
+"""How many keys to try when the user may read only some keys."""
 
 SMALL_STORE_REVISION = 20_000
-"""A new store can pass a revision above this only when a client is away for long; below it, it takes seconds."""
+"""A new store can pass a lower revision within seconds, but a higher one only if the client is disconnected for long.
+"""
 
 
 class StoreIdentity:
-    """What is known of the store, and whether the servers still have it.
-
-    Args:
-        channel: How to ask the servers.
+    """A fingerprint of the store, used to check that the cluster still has the same one.
 
     Attributes:
-        revision: The highest revision that the store was seen at, 0 before it was seen.
-        record: The newest record that is known, None while none is.
+        revision: The highest revision seen, or 0.
+        record: The newest known record, or None.
     """
 
     __slots__ = ("_channel", "record", "revision")
@@ -57,19 +55,19 @@ class StoreIdentity:
         self.forget()
 
     def forget(self) -> None:
-        """Know nothing: whatever store comes next is the one."""
+        """Reset, so that the next store seen is accepted."""
         self.revision = 0
         self.record: kv_pb2.KeyValue | None = None
 
     def saw(self, revision: int, record: kv_pb2.KeyValue | None = None) -> None:
-        """Take note of a revision of the store, and of a record that it has."""
+        """Record a revision of the store and, optionally, one of its records."""
         if revision > self.revision:
             self.revision = revision
         if record is not None and (self.record is None or record.mod_revision > self.record.mod_revision):
             self.record = record
 
     async def learn_record(self, key: bytes, range_end: bytes) -> None:
-        """Get to know a record, if there is one: in a range that may be read, else anywhere in a small store."""
+        """Fetch a record if there is one: from the given readable range, or else from anywhere in a small store."""
         ranges = [(key, range_end)]
         if self.revision <= SMALL_STORE_REVISION:
             ranges.append((b"\0", b"\0"))
@@ -78,21 +76,21 @@ class StoreIdentity:
             try:
                 response = await self._read(request)
             except ClientError as error:
-                logger.debug("no record of the store is known: %s", error)
+                logger.debug("could not read a record to identify the store: %s", error)
                 return
             self.saw(response.header.revision, response.kvs[0] if response.kvs else None)
             if response.kvs:
                 return
 
     async def is_another(self, keys: Iterable[bytes]) -> bool:
-        """Return whether the servers have another store than the one that was seen.
+        """Return whether the store was replaced since it was last seen.
 
         Args:
             keys: Keys that this user may read.
 
         Raises:
-            UnavailableError: no server can tell now.
-            DeadlineExceededError: likewise.
+            UnavailableError: no server is available.
+            DeadlineExceededError: no server responded in time.
         """
         if not self.revision:
             return False
@@ -105,7 +103,7 @@ class StoreIdentity:
             try:
                 response = await self._read(request)
             except CompactedError:
-                pass  # the revision alone can tell
+                pass  # fall back to comparing revisions
             except ClientError as error:
                 if error.code == Code.OUT_OF_RANGE:  # a future revision
                     return True
@@ -122,12 +120,12 @@ class StoreIdentity:
         return False
 
     async def is_compacted(self, key: bytes, revision: int) -> bool:
-        """Return whether the history from a revision on was compacted; False while the servers do not say."""
+        """Return whether a revision has been compacted; False if that cannot be determined."""
         try:
             await self._read(rpc_pb2.RangeRequest(key=key, revision=revision, keys_only=True))
         except CompactedError:
             return True
-        except (ClientError, RuntimeError) as error:  # a future revision most of the time, or a client that is closed
+        except (ClientError, RuntimeError) as error:  # usually a future revision, or a closed client
             logger.debug("revision %d: %s", revision, error)
         return False
 
@@ -139,7 +137,7 @@ class StoreIdentity:
 def _raise_if_passing(error: ClientError) -> None:
     if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
         raise error
-    logger.info("the servers do not say whether their store is still the same: %s", error)
+    logger.info("could not check whether the store was replaced: %s", error)
 
 
 def _is_in(record: kv_pb2.KeyValue, response: rpc_pb2.RangeResponse) -> bool:

@@ -1,4 +1,4 @@
-"""TLS as people configure it: paths of PEM files, as with ``etcdctl --cacert --cert --key``."""
+"""TLS configuration from PEM file paths, as with ``etcdctl --cacert --cert --key``."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """How to reach servers over TLS. A client reads files that have changed again for its next connection.
+    """TLS settings. The client reloads changed files for its next connection.
 
     Attributes:
-        ca: PEM file of the authorities that the servers' certificates are checked against; the system's when None.
-        cert: PEM file of the client's own certificate, where the servers ask for one.
-        key: PEM file of its key; None when ``cert`` holds both.
-        server_name: The name that the servers' certificates have to show, if not the host of their address.
+        ca: The PEM file of CA certificates that verify the servers. Defaults to the system trust store.
+        cert: The PEM file of the client certificate, for mutual TLS.
+        key: The PEM file of the private key; None if ``cert`` contains both.
+        server_name: The name to verify server certificates against. Defaults to the endpoint's host.
 
     ::
 
@@ -36,10 +36,10 @@ class Tls:
     server_name: str | None = None
 
     def context(self) -> ssl.SSLContext:
-        """Read the files.
+        """Load the files into a new ``ssl.SSLContext``.
 
         Raises:
-            ValueError: a file is missing or holds something else; the message names it.
+            ValueError: a file is missing or invalid; the message names it.
         """
         if self.key is not None and self.cert is None:
             raise ValueError("Tls(key=...) needs cert=..., the certificate that the key belongs to")
@@ -55,17 +55,17 @@ class Tls:
                 context.load_cert_chain(self.cert, self.key, password=_no_password)
             except ssl.SSLError as error:
                 raise ValueError(
-                    f"Tls(cert={str(self.cert)!r}, key={str(self.key)!r}): certificate and key do not load or do not "
-                    f"belong together ({error.reason})"
+                    f"Tls(cert={str(self.cert)!r}, key={str(self.key)!r}): certificate and key are invalid or "
+                    f"do not match ({error.reason})"
                 ) from None
         return context
 
 
 def reloading_context(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
-    """Return a context that follows the files of ``tls``; without ``verify`` it accepts any server.
+    """Return a context that reloads the files of ``tls``. Without ``verify`` it accepts any server.
 
     Raises:
-        ValueError: as :meth:`Tls.context`.
+        ValueError: see :meth:`Tls.context`.
     """
     ca, cert, key = (path and os.path.abspath(path) for path in (tls.ca, tls.cert, tls.key))  # daemons change directory
 
@@ -80,13 +80,13 @@ def reloading_context(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
 
 
 class ReloadingContext(ssl.SSLContext):
-    """Makes each connection with a context that is loaded again whenever its files have changed.
+    """An SSL context that reloads its files before a connection if they have changed.
 
-    Files that do not load, as halfway through a renewal, leave the previous context in use. Of the settings made on
-    this object only the ALPN protocols count: make all others in ``load``.
+    If the files fail to load, for example during a renewal, the previous context stays in use. Only ALPN protocols set
+    on this object take effect; apply all other settings in ``load``.
 
     Args:
-        load: Reads the files. What it raises the first time is passed on.
+        load: Builds a context from the files. An exception on the first load propagates.
         paths: The files; empty entries are skipped.
     """
 
@@ -99,7 +99,7 @@ class ReloadingContext(ssl.SSLContext):
         self._paths = named if all(map(os.path.isfile, named)) else []  # a pipe can be read only once
         self._protocols: list[str] = []
         self._loaded = self._stamps(), load()  # one attribute, since several threads connect
-        self.check_hostname = self._loaded[1].check_hostname  # for libraries that ask
+        self.check_hostname = self._loaded[1].check_hostname  # for libraries that inspect it
         self.verify_mode = self._loaded[1].verify_mode
 
     def _stamps(self) -> list[tuple[int, int, int] | None]:
@@ -111,7 +111,7 @@ class ReloadingContext(ssl.SSLContext):
             try:
                 renewed = self._load()
             except (OSError, ValueError) as error:
-                logger.warning("the changed TLS files do not load, so the previous ones stay in use: %s", error)
+                logger.warning("could not load the changed TLS files, so the previous ones stay in use: %s", error)
             else:
                 context = renewed
                 if self._protocols:
@@ -131,7 +131,7 @@ class ReloadingContext(ssl.SSLContext):
 
 
 def _stamp(path: str | PathLike[str]) -> tuple[int, int, int] | None:
-    """Return what changes with a file's content or permissions, or with the target of a link; None if it is missing."""
+    """Return a fingerprint of a file's content, permissions and symlink target, or None if it is missing."""
     try:
         status = os.stat(path)
     except OSError:
@@ -140,40 +140,40 @@ def _stamp(path: str | PathLike[str]) -> tuple[int, int, int] | None:
 
 
 def accept_what_go_accepts(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Return the context with the same checks in every version of Python, and as Go's programs make them.
+    """Make certificate verification match Go's on every Python version, and return the context.
 
-    Python 3.13 refuses authorities without a key usage extension, which etcd's own tools and many a script have made
-    for years. Earlier ones refuse an intermediate authority, or a server's own certificate, in the file of those that
-    are trusted. Everything that keeps strangers out is checked all the same.
+    Python 3.13 rejects CAs without a key usage extension, which etcd's tools and many scripts have generated for years.
+    Earlier versions reject an intermediate CA or a server's own certificate as a trust anchor. All checks that keep out
+    untrusted peers still apply.
     """
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 
 def offer_http2(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Return the context, which now offers HTTP/2 alone.
+    """Set the context's ALPN protocols to HTTP/2 only, and return it.
 
-    Not for each connection: OpenSSL frees the former list, which a handshake on another thread may be copying.
+    Do not call this per connection: OpenSSL frees the old list, which a handshake on another thread may be copying.
     """
     context.set_alpn_protocols(["h2"])
     return context
 
 
 def why_refused(error: ssl.SSLError, ca_setting: str) -> str:
-    """Return why a handshake with a server failed, and what to do.
+    """Explain why a TLS handshake failed, and how to fix it.
 
     Args:
-        error: What OpenSSL raised.
-        ca_setting: What the user names the file of authorities with, such as ``--cacert``.
+        error: The OpenSSL error.
+        ca_setting: The option that sets the CA file, such as ``--cacert``.
     """
     if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE") or isinstance(error, ssl.SSLEOFError):
-        return "it answered without TLS; if the server speaks no TLS, write http://"
+        return "it responded without TLS; if the server does not use TLS, write http://"
     if is_unknown_ca(error):
         reason = describe_handshake_error(error)
-        return f"{reason}; {ca_setting} names the file with the certificate that signed the server's"
+        return f"{reason}; set {ca_setting} to the CA certificate that signed the server's"
     return describe_handshake_error(error)
 
 
 def _no_password() -> str:
-    """Asking on the terminal would hang a service."""
-    raise ValueError("Tls(key=...): the key is encrypted; give one that is not, readable by the service alone")
+    """Raise instead of prompting on the terminal, which would hang a service."""
+    raise ValueError("Tls(key=...): the key is encrypted; use an unencrypted key that only the service can read")

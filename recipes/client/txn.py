@@ -1,7 +1,7 @@
 """The parts of a txn: conditions and operations.
 
-A condition is written as Python writes it, ``Version("k") == 0``; all conditions of a txn are checked together, then
-either ``then`` or ``otherwise`` runs as one step at one revision.
+Conditions use Python's comparison operators, as in ``Version("k") == 0``. A txn evaluates all its conditions and then
+runs either ``then`` or ``otherwise``, atomically and at one revision.
 
 >>> condition = Version("k") == 0
 >>> condition
@@ -41,13 +41,13 @@ _RESULTS: dict[str, rpc_pb2.Compare.CompareResult.ValueType] = {
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """One condition of a txn; made by comparing a :class:`Version`, :class:`Value` and so on.
+    """One condition of a txn, created by comparing a :class:`Version`, :class:`Value` or other target.
 
     Attributes:
-        target: What of the key is compared.
+        target: The key and the field to compare.
         operator: ``==``, ``!=``, ``<`` or ``>``.
-        operand: What it is compared with.
-        absolute: The key already has its namespace; a guard made by one client holds in the txn of another.
+        operand: The value to compare with.
+        absolute: The key already includes its namespace, so one client's guard works in another client's txn.
     """
 
     target: Version | CreateRevision | ModRevision | Value | Lease
@@ -56,7 +56,7 @@ class Compare:
     absolute: bool = False
 
     def encode(self, namespace: bytes) -> rpc_pb2.Compare:
-        """Return the protocol's message."""
+        """Return the protobuf message."""
         target = self.target
         key = to_bytes(target.key)
         if not self.absolute:
@@ -71,16 +71,14 @@ class Compare:
         return compare
 
     def __bool__(self) -> bool:
-        raise TypeError(
-            f"{self!r} is a condition for the server: give it to txn(when=[...]), it has no truth value here"
-        )
+        raise TypeError(f"{self!r} is a condition for the server and has no truth value: pass it to txn(when=[...])")
 
     def __repr__(self) -> str:
         return f"{self.target!r} {self.operator} {self.operand!r}"
 
 
 class _Target:
-    """What of a key, or of every key below a prefix, is compared. A missing key counts as 0."""
+    """A field to compare, of one key or of every key under a prefix. A missing key counts as 0."""
 
     __slots__ = ("key", "prefix")
 
@@ -104,7 +102,7 @@ class _IntTarget(_Target):
 
     def _compare(self, operator: str, operand: object) -> Compare:
         if not isinstance(operand, int):
-            raise TypeError(f"{self!r} is compared with an int, not with {type(operand).__name__}")
+            raise TypeError(f"{self!r} must be compared with an int, not with {type(operand).__name__}")
         return Compare(self, operator, operand)  # type: ignore[arg-type]
 
     def __eq__(self, operand: object) -> Compare:  # type: ignore[override]
@@ -121,7 +119,7 @@ class _IntTarget(_Target):
 
 
 class Version(_IntTarget):
-    """How many times the key was written since its creation; 0 means that it does not exist."""
+    """The number of writes to the key since it was created; 0 if it does not exist."""
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.VERSION
@@ -151,7 +149,7 @@ class ModRevision(_IntTarget):
 
 
 class Lease(_IntTarget):
-    """The id of the lease that keeps the key; 0 for none."""
+    """The ID of the lease attached to the key; 0 if there is none."""
 
     __slots__ = ()
     TARGET = rpc_pb2.Compare.LEASE
@@ -161,9 +159,9 @@ class Lease(_IntTarget):
 
 
 class Value(_Target):
-    """The key's value; a condition on the value of a missing key never holds.
+    """The key's value. A condition on the value of a missing key is always false.
 
-    Servers compare bytes: a dict equals only one that was stored with its keys in the same order.
+    Servers compare bytes, so a dict equals a stored dict only if their keys are in the same order.
     """
 
     __slots__ = ()
@@ -188,9 +186,9 @@ class Put:
 
     Attributes:
         key: The key.
-        value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
-        lease: What keeps the key alive; None for a key that stays.
-        previous: Return what the key held before.
+        value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
+        lease: A lease ID or session to attach the key to. Without one, the key does not expire.
+        previous: Also return the previous key-value.
     """
 
     key: str | bytes
@@ -199,7 +197,7 @@ class Put:
     previous: bool = False
 
     def message(self, namespace: bytes) -> rpc_pb2.PutRequest:
-        """Return the protocol's request."""
+        """Return the protobuf request."""
         return rpc_pb2.PutRequest(
             key=namespace + to_bytes(self.key),
             value=to_value(self.value),
@@ -208,7 +206,7 @@ class Put:
         )
 
     def encode(self, namespace: bytes) -> rpc_pb2.RequestOp:
-        """Return the operation of a txn."""
+        """Return this operation as a ``RequestOp``."""
         return rpc_pb2.RequestOp(request_put=self.message(namespace))
 
 
@@ -218,17 +216,17 @@ class Get:
 
     Attributes:
         key: The key, prefix or start of the range.
-        prefix: All keys that begin with ``key``.
-        range_end: The first key that no longer belongs to the range.
-        from_key: All keys from ``key`` on.
-        limit: At most this many, 0 for all.
-        revision: Read as of this revision, 0 for the newest.
-        sort_by: Order by this; by key when None.
-        descending: Turn the order round.
-        keys_only: Leave the values out.
-        count_only: Return only how many keys there are.
-        serializable: Let one member answer from what it has: faster, perhaps stale.
-        min_mod_revision: Only keys changed at or after this revision, 0 for no bound; likewise the other three.
+        prefix: Match all keys that start with ``key``.
+        range_end: The exclusive end of the range.
+        from_key: Match all keys greater than or equal to ``key``.
+        limit: The maximum number of keys, or 0 for no limit.
+        revision: The revision to read at, or 0 for the latest.
+        sort_by: The field to sort by. Defaults to the key.
+        descending: Sort in descending order.
+        keys_only: Omit the values.
+        count_only: Return only the number of keys.
+        serializable: Read from one member's local state, which is faster but may be stale.
+        min_mod_revision: Only keys modified at or after this revision; 0 for no bound. The other three work alike.
     """
 
     key: str | bytes
@@ -248,7 +246,7 @@ class Get:
     max_create_revision: int = 0
 
     def message(self, namespace: bytes) -> rpc_pb2.RangeRequest:
-        """Return the protocol's request."""
+        """Return the protobuf request."""
         key, end = resolve(namespace, self.key, prefix=self.prefix, range_end=self.range_end, from_key=self.from_key)
         request = rpc_pb2.RangeRequest(
             key=key,
@@ -269,7 +267,7 @@ class Get:
         return request
 
     def encode(self, namespace: bytes) -> rpc_pb2.RequestOp:
-        """Return the operation of a txn."""
+        """Return this operation as a ``RequestOp``."""
         return rpc_pb2.RequestOp(request_range=self.message(namespace))
 
 
@@ -279,10 +277,10 @@ class Delete:
 
     Attributes:
         key: The key, prefix or start of the range.
-        prefix: All keys that begin with ``key``.
-        range_end: The first key that no longer belongs to the range.
-        from_key: All keys from ``key`` on.
-        previous: Return what was deleted.
+        prefix: Match all keys that start with ``key``.
+        range_end: The exclusive end of the range.
+        from_key: Match all keys greater than or equal to ``key``.
+        previous: Also return the deleted key-values.
     """
 
     key: str | bytes
@@ -292,23 +290,23 @@ class Delete:
     previous: bool = False
 
     def message(self, namespace: bytes) -> rpc_pb2.DeleteRangeRequest:
-        """Return the protocol's request."""
+        """Return the protobuf request."""
         key, end = resolve(namespace, self.key, prefix=self.prefix, range_end=self.range_end, from_key=self.from_key)
         return rpc_pb2.DeleteRangeRequest(key=key, range_end=end, prev_kv=self.previous)
 
     def encode(self, namespace: bytes) -> rpc_pb2.RequestOp:
-        """Return the operation of a txn."""
+        """Return this operation as a ``RequestOp``."""
         return rpc_pb2.RequestOp(request_delete_range=self.message(namespace))
 
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """A txn inside a txn.
+    """A nested txn.
 
     Attributes:
-        when: Conditions; they see the state before the outer txn.
-        then: What runs when all hold.
-        otherwise: What runs when not.
+        when: Conditions, evaluated against the state before the outer txn.
+        then: The operations to run if all conditions are true.
+        otherwise: The operations to run if not.
     """
 
     when: Sequence[Compare] = ()
@@ -316,10 +314,10 @@ class Txn:
     otherwise: Sequence[Operation] = ()
 
     def message(self, namespace: bytes) -> rpc_pb2.TxnRequest:
-        """Return the protocol's request.
+        """Return the protobuf request.
 
         Raises:
-            TypeError: something in it is no condition, or no operation.
+            TypeError: an element is not a condition or an operation.
         """
         try:
             return rpc_pb2.TxnRequest(
@@ -332,7 +330,7 @@ class Txn:
             raise
 
     def _find_stranger(self) -> None:
-        """Name what does not belong into a txn, if that is what went wrong."""
+        """Raise a descriptive TypeError if a branch contains an element of the wrong type."""
         operations = (Put, Get, Delete, Txn)
         for name, parts, kinds, example in (
             ("when", self.when, (Compare,), 'a list of conditions, for example [Version("k") == 0]'),
@@ -340,10 +338,10 @@ class Txn:
             ("otherwise", self.otherwise, operations, "a list of Put, Get, Delete and Txn"),
         ):
             if not isinstance(parts, Sequence) or not all(isinstance(part, kinds) for part in parts):
-                raise TypeError(f"{name}={parts!r}: give {example}") from None
+                raise TypeError(f"{name}={parts!r}: expected {example}") from None
 
     def encode(self, namespace: bytes) -> rpc_pb2.RequestOp:
-        """Return the operation of a txn."""
+        """Return this operation as a ``RequestOp``."""
         return rpc_pb2.RequestOp(request_txn=self.message(namespace))
 
     @property
@@ -356,4 +354,4 @@ class Txn:
 
 
 Operation: TypeAlias = Put | Get | Delete | Txn
-"""What a txn can do."""
+"""An operation in a txn."""

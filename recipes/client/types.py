@@ -1,7 +1,7 @@
-"""What calls answer: key-values, results and watch events.
+"""Response types: key-values, results and watch events.
 
-Values, never changed after they are made. They wrap the message they came in and translate on access, since most fields
-of most answers are never looked at. Keys have the client's namespace taken off.
+They are immutable wrappers around protobuf messages and convert fields on access, since most fields are never read.
+Keys have the client's namespace stripped.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from recipes._base.serialization import Model, parse_model
 from recipes.client.key_ranges import to_text
 
 Json: TypeAlias = "str | int | float | bool | list[Json] | dict[str, Json] | None"
-"""What a JSON document can hold."""
+"""Any JSON value."""
 
 
 class HasLease(Protocol):
-    """Something kept by a lease: a session."""
+    """An object with a lease, such as a session."""
 
     @property
     def lease_id(self) -> int:
@@ -28,11 +28,11 @@ class HasLease(Protocol):
 
 
 LeaseLike: TypeAlias = int | HasLease
-"""A lease id, or something that has one."""
+"""A lease ID, or an object that has one."""
 
 
 unnamed_leases: set[int] = set()
-"""Leases of locks that the program has neither asked for nor used: it cannot have attached a key to them."""
+"""Lock leases whose ID the program has never read or used, so it cannot have attached a key to them."""
 
 
 def lease_id_of(lease: LeaseLike | None) -> int:
@@ -45,7 +45,7 @@ def lease_id_of(lease: LeaseLike | None) -> int:
 
 
 class KeyValue:
-    """One key with its value and its place in history."""
+    """A key with its value, revisions and lease."""
 
     __slots__ = ("_cut", "_raw")
 
@@ -70,10 +70,10 @@ class KeyValue:
 
     @property
     def text(self) -> str:
-        """The value as UTF-8 text.
+        """The value decoded as UTF-8.
 
         Raises:
-            UnicodeDecodeError: it is not.
+            UnicodeDecodeError: the value is not valid UTF-8.
         """
         return self._raw.value.decode()
 
@@ -84,10 +84,10 @@ class KeyValue:
     def json(self, model: type[Model]) -> Model: ...
 
     def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the value parsed as JSON; with a pydantic model or a dataclass, as one of these.
+        """Parse the value as JSON, optionally into a pydantic model or a dataclass.
 
         Raises:
-            ValueError: it is not JSON, or does not fit the model.
+            ValueError: the value is not valid JSON, or fails validation.
         """
         if model is not None:
             return parse_model(self._raw.value, model)
@@ -96,7 +96,7 @@ class KeyValue:
 
     @property
     def create_revision(self) -> int:
-        """The revision at which the key was created (last)."""
+        """The revision at which the key was most recently created."""
         return self._raw.create_revision
 
     @property
@@ -106,12 +106,12 @@ class KeyValue:
 
     @property
     def version(self) -> int:
-        """How many times it was written since its creation."""
+        """The number of writes to the key since it was created."""
         return self._raw.version
 
     @property
     def lease_id(self) -> int:
-        """The lease that keeps the key, 0 for none."""
+        """The ID of the lease attached to the key; 0 if there is none."""
         return self._raw.lease
 
     def __eq__(self, other: object) -> bool:
@@ -125,7 +125,7 @@ class KeyValue:
 
 
 class RangeResult:
-    """The key-values of a range: has a length, can be iterated over and indexed."""
+    """The key-values of a range. Supports ``len()``, iteration and indexing."""
 
     __slots__ = ("_cut", "_raw")
 
@@ -135,22 +135,22 @@ class RangeResult:
 
     @property
     def revision(self) -> int:
-        """The store's revision when it answered."""
+        """The store's revision at the time of the response."""
         return self._raw.header.revision
 
     @property
     def count(self) -> int:
-        """How many keys the range has, whatever the limit."""
+        """The total number of keys in the range, regardless of the limit."""
         return self._raw.count
 
     @property
     def more(self) -> bool:
-        """Whether the limit cut the answer."""
+        """Whether the limit truncated the result."""
         return self._raw.more
 
     @property
     def first(self) -> KeyValue | None:
-        """The first key-value, None when there is none."""
+        """The first key-value, or None if the result is empty."""
         return KeyValue(self._raw.kvs[0], self._cut) if self._raw.kvs else None
 
     def __len__(self) -> int:
@@ -176,7 +176,7 @@ class RangeResult:
 
 
 class PutResult:
-    """A write that happened."""
+    """The result of a put."""
 
     __slots__ = ("_cut", "_raw")
 
@@ -191,7 +191,7 @@ class PutResult:
 
     @property
     def previous(self) -> KeyValue | None:
-        """What the key had before, if it was asked for and existed."""
+        """The previous key-value, if it was requested and existed."""
         return KeyValue(self._raw.prev_kv, self._cut) if self._raw.HasField("prev_kv") else None
 
     def __repr__(self) -> str:
@@ -199,7 +199,7 @@ class PutResult:
 
 
 class DeleteResult:
-    """A deletion that happened."""
+    """The result of a delete."""
 
     __slots__ = ("_cut", "_raw")
 
@@ -209,17 +209,17 @@ class DeleteResult:
 
     @property
     def revision(self) -> int:
-        """The store's revision after it."""
+        """The store's revision after the delete."""
         return self._raw.header.revision
 
     @property
     def deleted(self) -> int:
-        """How many keys were deleted."""
+        """The number of deleted keys."""
         return self._raw.deleted
 
     @property
     def previous(self) -> tuple[KeyValue, ...]:
-        """What was deleted, if it was asked for."""
+        """The deleted key-values, if they were requested."""
         return tuple(KeyValue(raw, self._cut) for raw in self._raw.prev_kvs)
 
     def __repr__(self) -> str:
@@ -227,11 +227,11 @@ class DeleteResult:
 
 
 class TxnResult:
-    """How a txn ended; true when its conditions held.
+    """The result of a txn. Truthy if its conditions were true.
 
     Attributes:
-        succeeded: Whether the conditions held, so that ``then`` ran and not ``otherwise``.
-        revision: The store's revision after it; the revision of its writes if it wrote.
+        succeeded: True if ``then`` ran, False if ``otherwise`` ran.
+        revision: The store's revision after the txn, which is the revision of its writes, if any.
         responses: One result for each operation that ran.
     """
 
@@ -248,14 +248,14 @@ class TxnResult:
         return self.succeeded
 
     def range(self, index: int) -> RangeResult:
-        """Return the result of a ``Get``.
+        """Return the result of the ``Get`` at ``index``.
 
         Raises:
-            TypeError: the operation at that place was no ``Get``.
+            TypeError: the operation at that index was not a ``Get``.
         """
         response = self.responses[index]
         if not isinstance(response, RangeResult):
-            raise TypeError(f"operation {index} of the txn was no Get but answered {type(response).__name__}")
+            raise TypeError(f"operation {index} of the txn is not a Get: it returned {type(response).__name__}")
         return response
 
     def __repr__(self) -> str:
@@ -278,7 +278,7 @@ def _response(op: rpc_pb2.ResponseOp, cut: int, revision: int) -> PutResult | Ra
 
 
 class WatchEvent:
-    """One change of one key."""
+    """One change to one key."""
 
     __slots__ = ("_cut", "_raw")
 
@@ -288,27 +288,27 @@ class WatchEvent:
 
     @property
     def is_put(self) -> bool:
-        """The key was written."""
+        """Whether the key was written."""
         return self._raw.type == kv_pb2.Event.PUT
 
     @property
     def is_delete(self) -> bool:
-        """The key was deleted, or its lease ended."""
+        """Whether the key was deleted, directly or because its lease ended."""
         return self._raw.type == kv_pb2.Event.DELETE
 
     @property
     def is_create(self) -> bool:
-        """The key was written and did not exist before."""
+        """Whether this event created the key."""
         return self.is_put and self._raw.kv.version == 1
 
     @property
     def item(self) -> KeyValue:
-        """The key-value as it is now; after a deletion it has only key and mod_revision."""
+        """The key-value after the change. For a delete, only ``key`` and ``mod_revision`` are set."""
         return KeyValue(self._raw.kv, self._cut)
 
     @property
     def previous(self) -> KeyValue | None:
-        """What was there before, if it was asked for (``previous=True``), existed and is not compacted."""
+        """The previous key-value, if it was requested (``previous=True``), existed and has not been compacted."""
         return KeyValue(self._raw.prev_kv, self._cut) if self._raw.HasField("prev_kv") else None
 
     @property

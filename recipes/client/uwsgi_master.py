@@ -1,10 +1,10 @@
-"""Holding the background loop still while the master of uWSGI forks.
+"""Parks the background loop while the uWSGI master forks.
 
-uWSGI forks in C, and does not have Python make the interpreter's lock anew. If a thread is asking for that lock at the
-moment, the worker waits for ever for a thread that it does not have, before any code could notice the fork. So in that
-master, and nowhere else, the C library is asked to tell of each fork, and the loop sleeps until it is over.
+uWSGI forks in C without reinitializing the GIL. If a thread is waiting for the GIL at that moment, the worker hangs
+forever on a thread that it does not have, before any code can detect the fork. So in the uWSGI master only, atfork
+handlers are registered with the C library, and the loop sleeps until the fork is over.
 
-This needs glibc, whose handlers can be taken back: they must outlive neither the interpreter nor the fork.
+This requires glibc, which can unregister the handlers: they must not outlive the interpreter or the fork.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from recipes.client.forking import after_fork_in_child
 logger = logging.getLogger(__name__)
 
 PARK_SECONDS_MAX = 2.0
-"""How long a fork waits for the loop, which may itself wait for the thread that forks."""
+"""How long a fork waits for the loop, which may itself be waiting for the forking thread."""
 
 
 def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
-    """Have the loop's thread sleep during every fork of this process."""
+    """Make the loop's thread sleep during every fork of this process."""
     libc = ctypes.CDLL(None)
     try:
         register, take_back = libc["__register_atfork"], libc["__cxa_finalize"]
@@ -47,7 +47,7 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
         parked = threading.Lock()
         parked.acquire()
         wakeups.append(b".")
-        # No bytecode runs between the two calls, so the thread keeps the interpreter's lock until it sleeps.
+        # No bytecode runs between the two calls, so the thread keeps the GIL until it sleeps.
         loop.call_soon_threadsafe(list, map(operator.methodcaller("__call__"), (parked.release, sleep)))
         parked.acquire(timeout=PARK_SECONDS_MAX)
 
@@ -60,6 +60,6 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
     def forget() -> None:
         take_back(handlers[0])
 
-    register(*handlers, None, handlers[0])  # the last argument is the name under which they are taken back
+    register(*handlers, None, handlers[0])  # the last argument is the handle for unregistering
     atexit.register(forget)
     after_fork_in_child(forget)

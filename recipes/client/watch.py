@@ -1,19 +1,19 @@
-"""Watches that survive: one stream for all watches of a client, made again when it breaks.
+"""Resumable watches, multiplexed on one stream per client that is reopened when it breaks.
 
-A :class:`WatchHub` multiplexes. Each :class:`Subscription` knows the next revision it needs; events below it are
-dropped and after any interruption the watch is created again from there, so its sink sees every event once and in
-order, over reconnects and failovers, or is told that the revision was compacted, or that the servers have another store
-than before (:mod:`recipes.client.store_identity`). The server keeps whole revisions together, and so does the hub: a
-response that was split (``fragment``) is joined before it is handed on.
+Each :class:`Subscription` of a :class:`WatchHub` tracks the next revision it needs. Earlier events are dropped, and
+after an interruption the watch is recreated from that revision. Its sink therefore sees every event once and in order,
+across reconnects and failovers, or gets an error because the revision was compacted or the store was replaced
+(:mod:`recipes.client.store_identity`). Like the server, the hub delivers whole revisions: it reassembles fragmented
+responses.
 
-Watches are created together, each with an id of the hub's choice. ``etcd grpc-proxy`` numbers them itself, and answers
-in any order. When an answer shows that, the hub opens the stream again and creates one watch at a time there, so that
-it is known whose each answer is.
+Watches are created concurrently, with IDs chosen by the hub. ``etcd grpc-proxy`` assigns its own IDs and responds in
+any order. When the hub detects that, it reopens the stream and creates one watch at a time, so that each response can
+be matched to its request.
 
-Sinks are called on the loop, from the reader, and must not block; :mod:`recipes.client.watcher` is the one behind
+The reader calls sinks on the loop, so they must not block. :mod:`recipes.client.watcher` is the sink behind
 ``Client.watch``.
 
-What must not live here: what keys mean.
+This module does not interpret keys.
 """
 
 from __future__ import annotations
@@ -51,13 +51,13 @@ logger = logging.getLogger(__name__)
 _WATCH = b"/etcdserverpb.Watch/Watch"
 
 LEARN_SECONDS = 1.0
-"""After so long a client that knows no record of the store asks for one; short waits do not pay for that."""
+"""The delay before fetching a record to identify the store, so that short-lived watches skip the request."""
 
 WATCH_ID_FIRST = 1 << 32
-"""Ids begin where a server that numbers watches itself, from 0 on, never comes to: no answer is mistaken."""
+"""High enough never to collide with the IDs of a server that assigns its own, counting from 0."""
 
 _FINAL = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED, Code.INVALID_ARGUMENT})
-"""Ends of the stream that trying again cannot mend."""
+"""Stream errors that a retry cannot fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,12 +73,12 @@ class WatchSpec:
 
 
 class WatchSink:
-    """Who is told; a subclass says what it wants to know. All calls come on the loop thread and must return at once."""
+    """Receives a watch's callbacks; subclasses override the ones they need. They run on the loop and must not block."""
 
     __slots__ = ()
 
     def on_started(self, revision: int) -> None:
-        """The watch runs; every event above ``revision`` will be delivered. Called once, not after resuming."""
+        """The watch started; every event after ``revision`` will be delivered. Called once, not after resuming."""
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         """Events of whole revisions, in order."""
@@ -87,24 +87,24 @@ class WatchSink:
         """The stream broke; the watch will resume without a gap."""
 
     def on_resumed(self) -> None:
-        """The watch runs again."""
+        """The watch resumed."""
 
     def on_failed(self, error: ClientError) -> None:
-        """The watch is over.
+        """The watch ended with an error.
 
-        With :class:`CompactedError` its next revision was compacted; with :class:`StoreReplacedError`, which is one of
-        these, the servers have another store than before. Read the current state and watch from there.
+        :class:`CompactedError` means that its next revision was compacted; the subclass :class:`StoreReplacedError`
+        means that the store was replaced. In both cases, read the current state and watch from there.
         """
 
     def on_forked(self) -> None:
-        """This process is a forked child, and the watch is its parent's. No loop runs here yet: only take note."""
+        """The process forked, and the watch belongs to the parent. No loop is running yet, so only update state."""
 
 
 class Subscription:
-    """One watch of a hub. Its fields belong to the hub.
+    """One watch of a hub, which manages its fields.
 
     Attributes:
-        next_revision: The first revision not delivered yet, 0 before a watch "from now" has started.
+        next_revision: The first undelivered revision; 0 until a watch "from now" has started.
     """
 
     __slots__ = (
@@ -137,30 +137,29 @@ class Subscription:
         self.closed = False
 
     def pause(self) -> None:
-        """Let go of the server's watch; :meth:`resume` continues without a gap."""
+        """Cancel the server-side watch; :meth:`resume` continues without a gap."""
         if not self.closed and not self.paused:
             self.paused = True
             self._hub._detach(self)
 
     def resume(self) -> None:
-        """Take a paused watch up again."""
+        """Resume a paused watch."""
         if not self.closed and self.paused:
             self.paused = False
             self._hub._attach(self)
 
     def close(self) -> None:
-        """End the watch; nothing is delivered afterwards. May be called again."""
+        """Close the watch; nothing is delivered afterwards. Idempotent."""
         if not self.closed:
             self.closed = True
             self._hub._remove(self)
 
 
 class WatchHub:
-    """All watches of one client on one stream.
+    """All watches of one client, on one stream.
 
     Args:
-        channel: Where to open the stream.
-        rng: Chance for the pauses between attempts.
+        rng: The source of backoff jitter.
     """
 
     def __init__(self, channel: Channel, *, rng: random.Random | None = None) -> None:
@@ -183,15 +182,15 @@ class WatchHub:
         self._checking: set[asyncio.Task[None]] = set()
         self._was_interrupted = False
         self.unread_bytes = 0
-        """What the client's watchers hold for their readers; they count it."""
+        """Bytes buffered by all of the client's watchers, which update this count."""
 
     @property
     def closed(self) -> bool:
-        """Whether it was closed, and all watches with it."""
+        """Whether the hub and all its watches are closed."""
         return self._closed
 
     def after_fork(self) -> None:
-        """Begin anew in a forked child: the watches are the parent's."""
+        """Reset in a forked child; the watches belong to the parent."""
         keep((self._subscriptions, self._stream, self._task))
         inherited = self._subscriptions
         self._begin()
@@ -201,12 +200,10 @@ class WatchHub:
             subscription.sink.on_forked()
 
     def add(self, spec: WatchSpec, sink: WatchSink, start_revision: int = 0) -> Subscription:
-        """Begin a watch.
+        """Start a watch.
 
         Args:
-            spec: What to watch.
-            sink: Who is told.
-            start_revision: The first revision wanted; 0 for "from now on".
+            start_revision: The first revision to deliver, or 0 to start from now.
         """
         if self._closed:
             raise RuntimeError("the client is closed: open a new one")
@@ -217,17 +214,17 @@ class WatchHub:
         return subscription
 
     def saw_listing(self, revision: int, newest: kv_pb2.KeyValue | None) -> None:
-        """Take note of what the store has; for whoever lists keys before watching them.
+        """Update the store's fingerprint, for callers that list keys before watching them.
 
         Args:
             revision: The revision of the listing.
-            newest: The listed record that was written last.
+            newest: The most recently modified record in the listing.
         """
-        if not self._was_interrupted:  # else it may be another store than the watches follow
+        if not self._was_interrupted:  # otherwise the listing may come from a replaced store
             self._store.saw(revision, newest)
 
     async def close(self) -> None:
-        """End the stream and every watch."""
+        """Close the stream and all watches."""
         self._closed = True
         task, self._task = self._task, None
         if task is not None:
@@ -324,7 +321,7 @@ class WatchHub:
                     failure = error
                     mendable = self._channel.stream_failed(stream, error)
                 except (UnavailableError, DeadlineExceededError) as error:
-                    failure = GrpcError(Code.UNAVAILABLE, f"the store cannot be asked: {error.message}")
+                    failure = GrpcError(Code.UNAVAILABLE, f"could not check the store: {error.message}")
                 finally:
                     self._lost(stream)
                     learning.cancel()
@@ -335,7 +332,7 @@ class WatchHub:
                 logger.info("watch stream broke: %s", failure.message)
                 await asyncio.sleep(backoff_seconds(failures, self._rng))
                 failures += 1
-        except Exception as error:  # a defect: nobody may wait for ever for events that cannot come
+        except Exception as error:  # a bug: do not leave readers waiting forever for events
             logger.exception("watch: the reader failed")
             self._fail_all(ClientError(Code.INTERNAL, f"the client's watch reader failed: {error!r}"))
         finally:
@@ -345,18 +342,18 @@ class WatchHub:
                 self._store.forget()
 
     async def _check_store(self) -> None:
-        """End the watches that followed another store than the servers have now."""
+        """Fail the watches that were following a store that has since been replaced."""
         if not await self._store.is_another(dict.fromkeys(each.spec.key for each in self._subscriptions)):
             return
-        logger.warning("the servers have another store than before: it was wiped, or restored from a backup")
+        logger.warning("the cluster's store was replaced: it was wiped, or restored from a backup")
         self._store.forget()
         for subscription in list(self._subscriptions):
             if subscription.next_revision:
                 self._fail(subscription, StoreReplacedError())
 
     async def _learn_record(self) -> None:
-        """Know a record of the store before the stream breaks; events and listings tell one at no cost."""
-        if not self._one_at_a_time:  # the proxy does not even say at which revision the store is
+        """Fetch a record to identify the store before the stream breaks, unless an event or listing supplied one."""
+        if not self._one_at_a_time:  # the proxy does not even report the store's revision
             await asyncio.sleep(LEARN_SECONDS)
         if self._store.record is None and self._subscriptions:
             spec = next(iter(self._subscriptions)).spec
@@ -395,7 +392,7 @@ class WatchHub:
             return
         subscription = self._by_id.get(response.watch_id)
         if subscription is None:
-            return  # cancelled meanwhile, or an answer to nobody
+            return  # already cancelled, or an unknown ID
         if response.canceled:
             self._receive_cancelled(subscription, response)
         elif response.events:
@@ -405,7 +402,7 @@ class WatchHub:
             self._store.saw(response.header.revision)
 
     def _receive_created(self, response: rpc_pb2.WatchResponse) -> None:
-        """The server answers creations in their order, refused ones without their id."""
+        """Match a create response to its request. Responses arrive in order, and rejections carry no ID."""
         stream = self._stream
         if not self._creating or stream is None:
             return
@@ -413,7 +410,7 @@ class WatchHub:
         is_wanted = self._by_id.pop(asked, None) is subscription
         watch_id = asked if response.canceled else response.watch_id
         if watch_id != asked and not self._one_at_a_time:
-            logger.info("watch: the server numbers watches itself; creating one at a time")
+            logger.info("watch: the server assigns its own watch IDs; creating one at a time")
             self._one_at_a_time = True
             self._forget_ids()
             stream.cancel()
@@ -440,7 +437,7 @@ class WatchHub:
             task = asyncio.get_running_loop().create_task(self._check_history(subscription))
             self._checking.add(task)
             task.add_done_callback(self._checking.discard)
-        if watch_id == asked:  # the proxy answers the revision that was asked for, not that of the store
+        if watch_id == asked:  # the proxy echoes the requested revision, not the store's
             self._store.saw(response.header.revision)
         if subscription.next_revision == 0:
             subscription.next_revision = response.header.revision + 1
@@ -451,7 +448,7 @@ class WatchHub:
             subscription.sink.on_started(subscription.next_revision - 1)
 
     async def _check_history(self, subscription: Subscription) -> None:
-        """End a watch whose start was compacted: the proxy may join it to one that has ended, and says nothing then."""
+        """Fail a watch whose start was compacted. The proxy may silently merge it into a watch that has ended."""
         revision = subscription.next_revision
         is_compacted = await self._store.is_compacted(subscription.spec.key, revision)
         if is_compacted and not subscription.closed and subscription.next_revision == revision:
@@ -460,8 +457,8 @@ class WatchHub:
 
     def _receive_cancelled(self, subscription: Subscription, response: rpc_pb2.WatchResponse) -> None:
         if subscription._is_proxied and self._stream is not None:
-            # The proxy keeps a watch that the server has ended, and joins later ones of the same keys to it, which then
-            # get nothing.
+            # The proxy keeps a watch that the server has ended, and merges later watches of the same keys into it,
+            # which then receive nothing.
             _send_cancel(self._stream, subscription.watch_id)
         error: ClientError
         if response.compact_revision:
@@ -469,7 +466,7 @@ class WatchHub:
         else:
             reason = response.cancel_reason or "the server cancelled the watch"
             denied = "permission denied" in reason
-            # Older servers say "permission denied" also of a token that has expired: that is worth one more try.
+            # Older servers also report an expired token as "permission denied", so retry once.
             if (wants_login(reason) or (denied and not subscription._refused)) and self._log_in_again():
                 subscription._refused = denied
                 return
@@ -509,4 +506,4 @@ def _send(stream: ClientStream, request: rpc_pb2.WatchRequest) -> None:
     try:
         stream.send(request.SerializeToString())
     except GrpcError:
-        pass  # the stream has ended; its reader sees that and begins anew
+        pass  # the stream has ended; its reader notices and reopens it

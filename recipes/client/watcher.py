@@ -1,8 +1,8 @@
-"""Reading a watch event by event: a bounded queue behind an async iterator.
+"""A watch as an async iterator, backed by a bounded queue.
 
-When a reader is slow, its queue lets go of the server's watch and takes it up again, without a gap, once it has been
-read: memory is bounded, and a slow reader slows down nobody else. What all watchers of a client hold together is
-bounded too; when that much is unread, each gets its next events only after it has read the last.
+When a slow reader's queue fills up, the server-side watch is cancelled, and it resumes without a gap once the queue
+drains. This bounds memory and keeps one reader from slowing down the others. The total across a client's watchers is
+bounded too: above that limit, each watcher gets more events only after it has read all its buffered ones.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from recipes.client.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError, ForkedError, RecipeError
 
 QUEUE_EVENTS_MAX = 4096
-"""Events a watcher holds for its reader before it lets go of the server's watch."""
+"""High-water mark: buffered events at which the server-side watch is paused."""
 
 QUEUE_EVENTS_LOW = 512
-"""Events left at which it takes the watch up again."""
+"""Low-water mark: buffered events at which the watch is resumed."""
 
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
 QUEUE_BYTES_LOW = QUEUE_BYTES_MAX // 8
-"""The same in memory."""
+"""The same marks in bytes."""
 
 UNREAD_BYTES_MAX = 256 * 1024 * 1024
-"""What all watchers of a client hold together before each is given one answer at a time."""
+"""Bytes buffered across a client's watchers above which each receives one response at a time."""
 
 EVENT_BYTES = 2048
-"""Memory that an event takes beside its content."""
+"""The memory overhead of one event."""
 
 
 class _Queue(WatchSink):
-    """The sink behind a :class:`Watcher`; apart from it, so that a forgotten watcher can be collected."""
+    """The sink behind a :class:`Watcher`; a separate object so that a dropped watcher can be garbage-collected."""
 
     __slots__ = (
         "_bytes",
@@ -129,10 +129,10 @@ def _memory_of(event: kv_pb2.Event) -> int:
 
 
 class Watcher(Reader):
-    """Events of a key or range, one at a time: an async iterator, made by ``Client.watch``.
+    """An async iterator over the events of a key or range, returned by ``Client.watch``.
 
-    It runs from the moment it is made. Close it, or use ``async with``, when you stop before its end; dropping it has
-    the same effect. It ends only by :meth:`close` or an error; outages are waited out.
+    The watch starts on creation and survives outages; it ends only on :meth:`close` or an error. To stop it, call
+    :meth:`close`, use ``async with``, or drop the reference.
 
     ::
 
@@ -147,11 +147,11 @@ class Watcher(Reader):
         self._queue.begin(spec, start_revision)
 
     async def started(self) -> int:
-        """Wait until the watch runs, and return the revision above which every event will be delivered.
+        """Wait until the watch is established, and return the revision after which every event will be delivered.
 
         Raises:
-            CompactedError: its start was compacted.
-            ClientError: the server refused the watch, or it was closed.
+            CompactedError: the start revision has been compacted.
+            ClientError: the server rejected the watch, or the watcher was closed.
             ForkedError: the watch was opened before this process was forked.
         """
         queue = self._queue
@@ -159,24 +159,24 @@ class Watcher(Reader):
             if queue.error is not None:
                 raise queue.error
             if queue.stopped:
-                raise ClientError(Code.CANCELLED, "the watch was closed before it had begun")
+                raise ClientError(Code.CANCELLED, "the watch was closed before it had started")
             await queue.condition.wait()
         return queue.started_at
 
     @property
     def interrupted(self) -> bool:
-        """Whether the connection is down at present; events come when it is back."""
+        """Whether the connection is currently down. Events resume when it is restored."""
         return self._queue.interrupted
 
     async def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait, or None to wait forever.
 
         Raises:
-            TimeoutError: there was none in time; the watch goes on.
-            CompactedError: events were missed because history was compacted; read anew and watch from there.
+            TimeoutError: no event arrived in time; the watch stays open.
+            CompactedError: undelivered events were compacted; read the current state and watch from there.
             ForkedError: the watch was opened before this process was forked.
             StopAsyncIteration: the watcher was closed.
         """
@@ -196,7 +196,7 @@ class Watcher(Reader):
         return WatchEvent(queue.pop(), self._cut)
 
     def rest(self, revision: int) -> list[WatchEvent]:
-        """Return the events of a revision that were not read yet, without waiting: they arrive together."""
+        """Return the unread events of a revision without waiting. All events of a revision arrive together."""
         queue = self._queue
         found = []
         while queue.events and queue.events[0].kv.mod_revision == revision:
@@ -204,7 +204,7 @@ class Watcher(Reader):
         return found
 
     def close(self) -> None:
-        """End the watch; a reader waiting for an event sees its end. May be called again."""
+        """Close the watch; a waiting reader stops iterating. Idempotent."""
         self._queue.stop()
 
     async def __aenter__(self) -> Self:

@@ -1,7 +1,7 @@
-"""What locks, semaphores and elections share: they are acquired, held under a session, and released.
+"""The base class of locks, semaphores and elections: acquire, hold under a session, release.
 
-A subclass of :class:`Acquirable` says which places in which queues it takes and what the holder gets. Here is the rest,
-once for all of them: who holds, limits of time, re-entry, and the body of ``async with`` that ends with the loss.
+A subclass of :class:`Acquirable` defines the queues to join and the handle that the holder gets. This module implements
+ownership, timeouts, reentrancy, and cancelling the ``async with`` body on loss.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from recipes.locks.lock_loss import Body, HeldObject, OnLost, check_on_lost
 from recipes.locks.owner import current_caller, may_come_back
 
 OWNERS_MAX = 3
-"""How many holders an error names."""
+"""The maximum number of holders listed in an error message."""
 
 
 H = TypeVar("H", bound=HeldObject)
 
 
 class HoldOptions(TypedDict):
-    """What all that can be acquired is told about holding it; see :class:`~recipes.locks.lock.Lock`."""
+    """Options common to every :class:`Acquirable`; see :class:`~recipes.locks.lock.Lock`."""
 
     ttl: int | timedelta
     session: Session | None
@@ -56,10 +56,10 @@ class Holding(Generic[H]):
     """One acquisition of an :class:`Acquirable`.
 
     Attributes:
-        held: What the holder got.
-        acquisition: Its places and its session.
-        caller: Who acquired it.
-        depth: How many times the caller has it.
+        held: The handle returned to the holder.
+        acquisition: The queue entries and their session.
+        caller: The owning task or thread.
+        depth: The reentrancy count.
     """
 
     held: H
@@ -69,11 +69,11 @@ class Holding(Generic[H]):
 
 
 class Acquirable(Generic[H]):
-    """What :class:`~recipes.locks.lock.Lock`, the sides of :class:`~recipes.locks.rwlock.RWLock`,
-    :class:`~recipes.locks.semaphore.Semaphore` and :class:`~recipes.locks.multilock.MultiLock` have in common.
+    """Base class of :class:`~recipes.locks.lock.Lock`, both sides of :class:`~recipes.locks.rwlock.RWLock`,
+    :class:`~recipes.locks.semaphore.Semaphore` and :class:`~recipes.locks.multilock.MultiLock`.
 
-    Tasks may share an object: each acquires for itself, and waits for the others. A task that has acquired it must
-    release it before it acquires it again, at the end of the queue, with a new token.
+    Tasks may share one object; each acquires separately and waits for the others. A task must release before it
+    acquires again. It then rejoins at the end of the queue and gets a new fencing token.
     """
 
     _IN_USE_HINT = ""
@@ -102,14 +102,14 @@ class Acquirable(Generic[H]):
         self._timeout = check_timeout(timeout)
         self._reentrant = reentrant
         self._acquiring = 0
-        self._inherited = False  # whether the process from which this one was forked held it
+        self._inherited = False  # whether the parent process held it at the fork
         self._holdings: list[Holding[H]] = []
         self._bodies: list[tuple[Holding[H], Body | None]] = []
-        self._empty_handed: WeakSet[object] = WeakSet()  # who asked for it and has none: they cannot release others'
+        self._empty_handed: WeakSet[object] = WeakSet()  # callers that hold nothing must not release for others
         tell_after_fork(self)
 
     def after_fork(self) -> None:
-        """Begin anew in a forked child: what is held is the parent's."""
+        """Reset in a forked child; existing holdings belong to the parent."""
         keep(self._holdings)
         self._inherited = bool(self._holdings)
         self._acquiring = 0
@@ -117,24 +117,24 @@ class Acquirable(Generic[H]):
 
     @property
     def _owner(self) -> str | bytes:
-        """The text in the keys."""
+        """The value stored in the contender keys."""
         return default_owner() if self._given_owner is None else self._given_owner
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
-        """Return the places to take, in the order in which they are taken."""
+        """Return the contenders to enqueue, in acquisition order."""
         raise NotImplementedError
 
     def _hold(self, places: Sequence[Contender], session: Session) -> H:
-        """Return what the holder gets."""
+        """Return the handle for the holder."""
         raise NotImplementedError
 
     def _check_caller(self, who: object) -> None:
-        """Raise if ``who``, which is about to wait, would wait for itself."""
+        """Raise if waiting would deadlock ``who`` with itself."""
 
     @property
     @any_thread
     def held(self) -> H | None:
-        """What is held now: by the calling task, else by the last that acquired it; None when nothing is."""
+        """The calling task's handle, or else that of the most recent holder; None if not held."""
         holding = self._holding_of(current_caller())
         return None if holding is None else holding.held
 
@@ -143,7 +143,7 @@ class Acquirable(Generic[H]):
         return next(own, self._holdings[-1] if self._holdings else None)
 
     def is_held_by(self, who: object) -> bool:
-        """Return whether ``who``, as a rule a task, has acquired this object and not released it."""
+        """Return whether ``who``, usually a task, has acquired this object and not released it."""
         return any(holding.caller is who for holding in self._holdings)
 
     @overload
@@ -157,29 +157,29 @@ class Acquirable(Generic[H]):
     async def acquire(
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H | None:
-        """Acquire, first come, first served: wait in line until it is the caller's turn.
+        """Acquire, waiting in FIFO order.
 
         Args:
-            blocking: False, or 0, not to wait at all, as :meth:`try_acquire`: the result is None when it is not free.
-                Another number is taken for ``timeout``.
-            timeout: Seconds to wait, also while the servers are away; for ever when None, also if the object has a
-                timeout, which is for ``async with``. Then only the first contact is limited, by the client's timeout.
+            blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Any other
+                number is treated as ``timeout``.
+            timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
+                first contact with the cluster. The constructor's timeout applies only to ``async with``.
 
         Raises:
-            AcquireTimeoutError: the time passed. Its place in the queue is given up, at once or, if the servers do not
-                answer, in the background.
-            AcquireUnavailableError: its subclass, if the cause was an outage and not contention.
-            SessionLostError: the session ended while waiting.
-            ClientError: the servers refused, or could not be reached.
-            RuntimeError: the calling task has it already.
+            AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if
+                the cluster is unreachable.
+            AcquireUnavailableError: a subclass of the above, raised if the cause was an outage and not contention.
+            SessionLostError: the session was lost while waiting.
+            ClientError: the cluster rejected the request or was unreachable.
+            RuntimeError: the calling task is already a holder.
         """
         if blocking is not None and not blocking:
             if timeout is not None:
-                raise ValueError(f"timeout={timeout}: without blocking there is nothing to wait for")
+                raise ValueError(f"timeout={timeout}: cannot specify a timeout for a non-blocking call")
             return await self.try_acquire()
         if blocking is not True and blocking is not None:
             if timeout is not None:
-                raise TypeError(f"acquire({blocking}, {timeout}): give one timeout")
+                raise TypeError(f"acquire({blocking}, {timeout}): pass only one timeout")
             timeout = blocking
         who = current_caller()
         self._check_caller(who)
@@ -200,27 +200,27 @@ class Acquirable(Generic[H]):
     async def _explain(
         self, error: AcquireTimeoutError, acquisition: Acquisition, timeout: float | None
     ) -> AcquireTimeoutError:
-        """Return the timeout with its cause: contention or an outage."""
-        outage = f"{error}; the servers did not answer in time"
+        """Return the timeout error with its cause: contention or an outage."""
+        outage = f"{error}; the cluster did not respond in time"
         if acquisition.behind is None:
             return AcquireUnavailableError(outage) if timeout else AcquireTimeoutError(outage)
         try:
             owners = [_owner_of(item) for item in await acquisition.behind.holders(OWNERS_MAX + 1)]
         except ClientError as failure:
-            # That read has little time, so a busy server may miss its deadline: alone, this is no outage.
+            # This read has a short deadline that a busy server may miss, which alone does not indicate an outage.
             if isinstance(failure, UnavailableError) or acquisition.was_overdue:
                 return AcquireUnavailableError(outage)
             owners = []
         more = " and others" if len(owners) > OWNERS_MAX else ""
-        holders = (", ".join(owners[:OWNERS_MAX]) or "somebody else") + more
+        holders = (", ".join(owners[:OWNERS_MAX]) or "another client") + more
         return AcquireTimeoutError(f"{error}; {self._WAITED_FOR.format(holders)}")
 
     async def try_acquire(self) -> H | None:
-        """Acquire if that needs no waiting; return None if it does.
+        """Acquire without waiting; return None if unavailable.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; nothing is left in the queue.
-            ClientError: the servers refused, or could not be reached.
+            OutcomeUnknownError: the response was lost. No key is left in the queue.
+            ClientError: the cluster rejected the request or was unreachable.
         """
         who = current_caller()
         if (again := self._enter_again(who)) is not None:
@@ -231,14 +231,14 @@ class Acquirable(Generic[H]):
             self._acquiring -= 1
 
     def _enter_again(self, who: object) -> H | None:
-        """Return what is held if the caller may have it once more, else take note that it is being acquired."""
+        """Return the existing handle on a reentrant acquire; otherwise record that an acquire has started."""
         mine = next((holding for holding in self._holdings if holding.caller is who), None)
         if mine is not None and self._reentrant:
             mine.held.check()
             mine.depth += 1
             return mine.held
         if mine is not None and mine.held.lost.is_set() and all(holding is not mine for holding, _ in self._bodies):
-            # It was lost and not released: a loop that goes on after a loss may acquire it again.
+            # Lost but never released: allow a retry loop to acquire again.
             self._holdings.remove(mine)
             mine.held._dismiss()
             ending = asyncio.get_running_loop().create_task(mine.acquisition.leave(), name="recipes-closing a lost one")
@@ -246,15 +246,15 @@ class Acquirable(Generic[H]):
             mine = None
         in_use = f"this {type(self).__name__} object for {self._what} is in use"
         if mine is not None:
-            raise RuntimeError(f"{in_use}: the caller has acquired it, and would wait for itself{self._IN_USE_HINT}")
+            raise RuntimeError(f"{in_use}: the caller already holds it and would deadlock{self._IN_USE_HINT}")
         if not self._SHAREABLE and (self._acquiring or self._holdings):
-            raise RuntimeError(f"{in_use}: make one object for each that takes part")
+            raise RuntimeError(f"{in_use}: create one object per participant")
         self._acquiring += 1
         self._empty_handed.add(who)
         return None
 
     async def _acquire(self, who: object, acquisition: Acquisition, timeout: float | None) -> H | None:
-        """Take every place, or leave none behind; return what is held, None if the acquisition would have to wait."""
+        """Acquire all contenders or none. Return the handle, or None if a non-blocking acquire would have to wait."""
         held: H | None = None
         try:
             if not await acquisition.take(self._contenders, timeout, spare=self._TAKES_SPARE_LEASES):
@@ -271,13 +271,14 @@ class Acquirable(Generic[H]):
         return held
 
     async def release(self) -> bool:
-        """Release what is held.
+        """Release the lock or permit.
 
-        A cancelled call releases too. The call takes no longer than the client's timeout: while the servers are away,
-        releasing goes on in the background for as long as the client is open; otherwise the hold ends with its ttl.
+        The release completes even if the call is cancelled. The call returns within the client's timeout. If the
+        cluster is unreachable, the release is retried in the background while the client is open; failing that, the key
+        expires with its TTL.
 
         Returns:
-            Whether it was held until now; False when it had been lost.
+            True if it was still held, False if it had been lost.
 
         Raises:
             NotHeldError: it is not held.
@@ -289,7 +290,7 @@ class Acquirable(Generic[H]):
                 return False
             raise NotHeldError(f"{self._what} is not held by this object")
         if holding.caller is not who and who in self._empty_handed and may_come_back(holding.caller):
-            raise NotHeldError(f"{self._what} is held by another user of this object, which is to release it")
+            raise NotHeldError(f"{self._what} is held by another task or thread, which must release it")
         return await self._release(holding)
 
     async def _release(self, holding: Holding[H]) -> bool:
@@ -310,7 +311,7 @@ class Acquirable(Generic[H]):
     async def __aenter__(self) -> H:
         held = await self.acquire(timeout=self._timeout)
         holding = self._holdings[-1]
-        if holding.held is not held:  # entered again
+        if holding.held is not held:  # reentrant acquire
             holding = next(holding for holding in self._holdings if holding.held is held)
         self._bodies.append((holding, Body(held) if self._on_lost == "cancel" else None))
         return held
@@ -328,9 +329,9 @@ class Acquirable(Generic[H]):
                 await self._release(holding)
         if kind is None and body is not None and unreleased:
             for place in holding.acquisition.places:
-                if place.deleted:  # the body was over before a watch could tell
+                if place.deleted:  # the body finished before the watch reported the deletion
                     raise SessionLostError(
-                        f"{self._what} is no longer held: somebody deleted its key {to_text(place.key)!r}"
+                        f"{self._what} is no longer held: another client deleted its key {to_text(place.key)!r}"
                     )
 
     def _body_of(self, who: object) -> int:
@@ -342,7 +343,7 @@ class Acquirable(Generic[H]):
 
 
 def _owner_of(item: KeyValue) -> str:
-    """Return a holder's name for a message. A contender's key names its lease; any other is there by mistake."""
+    """Return a holder's name for an error message. A key that does not contain its lease ID is not a contender."""
     if item.raw_key.rpartition(b"/")[2].partition(b"-")[0] == b"%x" % item.lease_id:
         return item.value.decode(errors="replace")
     return f"the leased key {to_text(item.raw_key)!r}"

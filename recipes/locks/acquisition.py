@@ -1,8 +1,8 @@
-"""One acquisition: a session and places in queues, taken together and given up together.
+"""One acquisition: a session and its contenders, acquired and released together.
 
-While all goes well, taking a free place and leaving it are one request each, made in the caller's task. After a failure
-or a cancellation the rest is done by :func:`~recipes.client.cancellation.closing`, which keeps the caller's limit of
-time, and a lease of the acquisition's own is revoked: it takes along any key that is in doubt.
+On the fast path, an uncontended acquire and a release are one request each, sent from the caller's task. After a
+failure or cancellation, :func:`~recipes.client.cancellation.closing` cleans up within the caller's deadline. If the
+acquisition owns its lease, the lease is revoked, which deletes any key whose state is unknown.
 """
 
 from __future__ import annotations
@@ -24,23 +24,22 @@ from recipes.locks.own_session import OwnSession
 logger = logging.getLogger("recipes._parts.acquisition")
 
 Contenders: TypeAlias = Callable[[Session], Sequence[Contender]]
-"""Returns the places to take with a session, in the order in which they are taken."""
+"""Returns the contenders for a session, in acquisition order."""
 
 
 class Acquisition:
-    """Places that are taken together.
+    """A group of contenders that are acquired together.
 
     Args:
-        client: The client.
-        shared: The session to take them with; one of the acquisition's own when None.
-        ttl: The ttl of a session of its own.
-        waits: Whether to wait in line.
+        shared: The session to use, or None to create one.
+        ttl: The TTL of a created session.
+        waits: Whether to wait in the queue.
 
     Attributes:
-        session: What keeps the places.
-        places: Those that were entered, or may have been.
-        behind: The last place at which it had to wait, None while there was none.
-        was_overdue: Whether the session's renewal was overdue when the acquisition was abandoned.
+        session: The session that owns the keys.
+        places: The contenders that have joined, or may have joined, their queues.
+        behind: The last contender that had to wait, or None.
+        was_overdue: Whether the session's keep-alive was overdue when the acquisition was abandoned.
     """
 
     __slots__ = ("_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
@@ -59,16 +58,15 @@ class Acquisition:
         self.was_overdue = False
 
     async def take(self, contenders: Contenders, timeout: float | None, *, spare: bool) -> bool:
-        """Take every place; return False, with none taken, if it would have to wait and is not to.
+        """Acquire every contender. Return False, holding none, if a non-blocking acquisition would have to wait.
 
-        After an exception the caller has to :meth:`abandon` it.
+        After an exception the caller must call :meth:`abandon`.
 
         Args:
-            contenders: Makes the places.
-            timeout: What limits the caller.
-            spare: Whether to try a spare lease first, and to begin anew if that is of no use.
+            timeout: The caller's timeout.
+            spare: Whether to try a spare lease first, and start over if it is unusable.
         """
-        # The caller's limit ends it from outside; without one, servers that are away must not keep it for ever.
+        # The caller enforces its own timeout. Without one, an unreachable cluster must not block this forever.
         contact = self._client._core.config.timeout_seconds if timeout is None else timeout + CLEANUP_SECONDS
         self._until = now() + contact
         if self._own is None:
@@ -79,7 +77,7 @@ class Acquisition:
             except SessionLostError as error:
                 if self.behind is not None:
                     raise
-                logger.info("a spare lease is of no use, asking for a new one: %s", error)
+                logger.info("spare lease is unusable, requesting a new one: %s", error)
             with in_a_hurry():
                 await self.abandon()
             self._own = OwnSession(self._client, self.session.ttl)
@@ -99,12 +97,12 @@ class Acquisition:
                 await self.release()
                 return False
             if is_spare and self.behind is None and self.session.state is not SessionState.CONNECTED:
-                raise SessionLostError("its renewal is overdue")  # after an outage; a new one has its whole ttl
+                raise SessionLostError("its renewal is overdue")  # after an outage; a new lease has its full TTL
             if not holds:
                 self.behind = place
                 await place.wait_until_first()
         for place in self.places[:-1]:
-            await place.confirm()  # it may have been lost while the ones after it were taken
+            await place.confirm()  # it may have been lost while the later ones were acquired
         return True
 
     async def abandon(self) -> None:
@@ -121,10 +119,10 @@ class Acquisition:
             await place.abandon(end_session=False)
 
     async def release(self) -> bool | None:
-        """Give up the places, also when cancelled; within the client's timeout.
+        """Release all contenders within the client's timeout, even if cancelled.
 
         Returns:
-            Whether all were still there; None when the release goes on in the background.
+            Whether all keys still existed, or None if the release continues in the background.
         """
         for place in self.places:
             place.stop_following()
@@ -145,7 +143,7 @@ class Acquisition:
         return True
 
     async def leave(self) -> bool:
-        """Leave every queue and end an own session, however long that takes; return whether all places were there."""
+        """Leave every queue and close an owned session, with no timeout. Return whether all keys still existed."""
         try:
             return await shielded(self._leave())
         finally:

@@ -1,25 +1,25 @@
-"""A place in a queue: what locks, semaphores and elections are made of.
+"""An entry in a wait queue: the building block of locks, semaphores and elections.
 
-Contenders for a name each put a key ``<name>/<lease hex>-<unique id>``, kept by their session's lease. For a lock and
-an election the one with the smallest create revision holds; everybody else waits for the deletion of the key just
-before its own, and of that one only, so that a release wakes one waiter. :mod:`recipes.locks.wait_rules` has the rules
-of the others; many waiters of one client count instead (:mod:`recipes.locks.countdown`).
-The create revision of a contender's key is its fencing token.
+Each contender for a name puts a key ``<name>/<lease hex>-<unique id>`` under its session's lease. In a lock or an
+election, the key with the smallest create revision is the holder. Every other contender watches only its predecessor's
+key, so a release wakes one waiter. :mod:`recipes.locks.wait_rules` has the rules for the other recipes. Many waiters on
+one client count deletions instead (:mod:`recipes.locks.countdown`). The create revision of a contender's key is its
+fencing token.
 
-This is the layout of etcd's ``concurrency`` package, of ``etcdctl lock`` and ``elect`` and of the servers' own lock and
-election services, which order by create revision below the same prefix; all of them can contend for one name. Unlike
-those, a contender skips keys without a lease, which are data (:mod:`recipes.locks.leased_range`).
+etcd's ``concurrency`` package, ``etcdctl lock`` and ``elect``, and the server's lock and election services use the same
+layout and order, so all of them can contend for one name. Unlike them, a contender ignores keys without a lease, which
+are data (:mod:`recipes.locks.leased_range`).
 
-Rules that keep it right, whatever is cancelled, lost or delayed:
+Invariants under cancellation, lost responses and delays:
 
-- the key is chosen before the first attempt, so a repeated attempt recognises an earlier one whose answer was lost;
-- a step that may create the key runs to its end before it is taken back, unless the lease is revoked anyway;
-- an attempt whose answer was lost may yet arrive after its key was removed: the key is watched for a while, and
+- the key is chosen before the first attempt, so a retry recognises an earlier attempt whose response was lost;
+- a step that may create the key completes before it is undone, unless the lease is revoked anyway;
+- an attempt whose response was lost may be applied after its key was removed, so the key is watched for a while and
   removed again;
-- if the servers refuse to remove the key, the session's lease is ended;
-- after waking, a request checks that the contender's key still exists when its turn has come;
-- a watch alone is not trusted: etcd before 3.4.34 and 3.5.16 never tells of a deletion that was compacted away before
-  the watch had it (etcd #18089), so a waiter looks again now and then.
+- if the server rejects the key's removal, the session's lease is revoked;
+- after waking, a request verifies that the contender's key still exists;
+- waiters also poll periodically, because etcd before 3.4.34 and 3.5.16 never reports a deletion that was compacted
+  before the watch received it (etcd #18089).
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ logger = logging.getLogger("recipes._parts.contender")
 
 
 HOLDERS_SECONDS = 0.1
-"""How long a message waits for the names of the holders."""
+"""Timeout for reading the holders' names for an error message."""
 
 LATE_SECONDS = 60.0
-"""For how long a write whose answer was lost is expected to arrive yet: it waits in the buffers of a connection."""
+"""How long a write whose response was lost may still arrive from a connection's buffers."""
 
 
 _COUNT = Get("any", count_only=True).message(b"")
@@ -75,17 +75,15 @@ _NEWEST = newest(b"any", 0, 1).message(b"")
 
 
 class Contender(LeasedKey):
-    """One place in the queue of a name.
+    """One entry in the wait queue of a name.
 
     Args:
-        client: The client, with the namespace in which the name is.
-        name: What is contended for.
-        session: What keeps the key alive.
-        value: The key's value.
-        turn: When it holds; when nobody is before it in the queue of the name, if None.
+        name: The contended name, relative to the client's namespace.
+        session: The session whose lease the key is attached to.
+        turn: The wait rule. Defaults to mutual exclusion on ``name``.
 
     Attributes:
-        owns_session: Whether the session is ended after a failure, so that a write may be cancelled half-way.
+        owns_session: Whether the session is closed after a failure, which makes it safe to cancel a write.
     """
 
     def __init__(
@@ -103,20 +101,22 @@ class Contender(LeasedKey):
         self._obstacle: Obstacle | None = None
         self._obstacle_revision = 0
         self._saw_data = False
-        self._unknown = 0  # attempts to join whose answer was lost, and that may arrive yet
+        self._unknown = 0  # join attempts whose response was lost and that may still be applied
         self._entering = False  # whether the key may exist
         self._writing: asyncio.Task[Any] | None = None
-        self._existed = False  # whether an attempt to leave has found the key, or may have
+        self._existed = False  # whether a delete attempt found the key, or may have
         self._wake: asyncio.Future[None] | None = None
         self._wake_error: ClientError | None = None
         self.owns_session = False
 
     def _write(self, step: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Return a step that writes, to be awaited. If the caller is cancelled it goes on, and leaving waits for it."""
+        """Return an awaitable for a write. The write survives the caller's cancellation, and leaving waits for it."""
         if self.owns_session:
             return step
         self._writing = task = asyncio.get_running_loop().create_task(step)
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # seen; a cancellation takes precedence
+        task.add_done_callback(
+            lambda _: task.cancelled() or task.exception()
+        )  # mark retrieved; cancellation takes precedence
         return result_of(task)
 
     # entering
@@ -124,19 +124,19 @@ class Contender(LeasedKey):
     def _begin_entering(self) -> None:
         self._entering = True
         if not self.owns_session:
-            # It may be another lock's session, whose release must then revoke the lease rather than pass it on.
+            # The session may belong to another lock, whose release must then revoke the lease instead of recycling it.
             unnamed_leases.discard(self._lease_id)
 
     async def enter(self, seconds: float | None = None) -> bool:
-        """Join the queue; return whether it is surely this contender's turn at once.
+        """Join the queue. Return True if this contender is known to hold immediately.
 
         Args:
-            seconds: How long to try while the servers are away; as long as the session lives when None.
+            seconds: How long to retry during an outage. None retries for the life of the session.
 
         Raises:
-            SessionLostError: the session ended meanwhile.
-            SizeConflictError: the others have agreed on different terms.
-            ClientError: the servers refused, or did not answer within ``seconds``.
+            SessionLostError: the session was lost.
+            SizeConflictError: the other contenders use a different size.
+            ClientError: the server rejected the request, or did not respond within ``seconds``.
         """
         self._begin_entering()
         holds = await self._write(self._enter(seconds))
@@ -144,9 +144,10 @@ class Contender(LeasedKey):
         return holds
 
     def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
-        """Add the reads of one that arrives to a txn. Hot: copying a message is several times faster than building it.
+        """Add a new contender's initial reads to a txn. Hot: copying a message is several times faster than building
+        it.
 
-        The servers count a queue much faster than they sort it. A crowd skips even the check for data in the count.
+        Servers count a queue much faster than they sort it. A crowded queue also skips the check for data keys.
         """
         turn, namespace = self._turn, self._client.namespace
         for rival in turn.rivals if turn.reads_queue else ():
@@ -165,7 +166,7 @@ class Contender(LeasedKey):
             read.key, read.range_end = start, end
 
     def _first_obstacle(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Obstacle | None:
-        """Return what is in the way, given the responses to :meth:`_add_first_look`."""
+        """Return the blocker, given the responses to :meth:`_add_initial_reads`."""
         turn = self._turn
         if crowded or turn.stride:
             obstacle = turn.behind(responses[0].response_range.count)
@@ -189,12 +190,12 @@ class Contender(LeasedKey):
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if result.succeeded:
                     break
-                if not request.failure:  # rare, so only now is it asked why
+                if not request.failure:  # rare, so the reason is only requested now
                     request.failure.add().request_range.key = self._full_key
                     continue
                 if result.responses[0].response_range.kvs:
                     break
-                # Only the terms are left as the reason.
+                # The only remaining cause is that ``terms`` failed.
                 await turn.settle(self._client, attempts.timeout)
                 continue
             except LeaseNotFoundError:
@@ -202,7 +203,7 @@ class Contender(LeasedKey):
             except RecipeError as error:
                 self._unknown += isinstance(error, OutcomeUnknownError)
                 if attempts.over or not is_outage(error):
-                    # There is nothing to take back, unless a response was lost or the key was what filled the store.
+                    # Nothing to undo, unless a response was lost or this write exceeded the space quota.
                     self._entering = self._unknown > 0 or may_have_written(error)
                     raise
                 await attempts.backoff(error)
@@ -210,16 +211,16 @@ class Contender(LeasedKey):
             self.token = self._obstacle_revision = result.header.revision
             self._obstacle = self._first_obstacle(result.responses[:-1], crowded=crowded)
             return self._obstacle is None
-        # An earlier attempt, whose answer was lost, has made the key; others may wait behind it already.
+        # An earlier attempt whose response was lost created the key; others may already be queued behind it.
         self._unknown -= 1
         self.token = result.responses[0].response_range.kvs[0].create_revision
         self._obstacle, self._obstacle_revision = await self._look()
         return False
 
     async def enter_if_free(self) -> bool:
-        """Join the queue only if it would be this contender's turn at once.
+        """Join the queue only if this contender would hold immediately, and return whether it did.
 
-        Return whether that was so. Nobody else ever waits for a failed attempt.
+        A failed attempt never blocks other contenders.
         """
         self._begin_entering()
         if holds := await self._write(self._enter_if_free()):
@@ -233,7 +234,7 @@ class Contender(LeasedKey):
         while True:
             self._session.check()
             try:
-                # Nobody came since the revision at which it was seen to be free; at first, nobody at all.
+                # No contender has joined since the revision at which it was free; on the first pass, none exists.
                 nobody = [
                     CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
                     for prefix in turn.rivals
@@ -266,7 +267,7 @@ class Contender(LeasedKey):
     # waiting
 
     async def wait_until_first(self) -> None:
-        """Wait until it is this contender's turn, unless :meth:`enter` said that it is.
+        """Wait for this contender's turn. Call only if :meth:`enter` returned False.
 
         Raises:
             SessionLostError: the session or the key was lost while waiting.
@@ -286,7 +287,7 @@ class Contender(LeasedKey):
             self._session.remove_listener(self._session_changed)
 
     async def _wait(self, countdown: Countdown) -> bool:
-        """Wait for the turn; return whether it was counted, so that no read has shown that the key still exists."""
+        """Wait for the turn. Return True if counting detected it, so that no read has confirmed that the key exists."""
         stride = self._turn.stride
         if countdown.has_data and self._obstacle is not None and self._obstacle.departures:
             self._obstacle = UNKNOWN
@@ -306,8 +307,8 @@ class Contender(LeasedKey):
         return False
 
     async def _count(self, countdown: Countdown, departures: int) -> bool:
-        """Return True when so many of those before have left, False when there is a reason to look."""
-        self._unfollow()  # the countdown sees this key go too
+        """Return True once ``departures`` predecessors have left, or False if the queue must be read again."""
+        self._unfollow()  # the countdown also sees this key's deletion
         waiter = Waiter(self.token, departures, self._obstacle_revision, self._woken)
         self._expect_waking()
         countdown.add(waiter)
@@ -318,20 +319,20 @@ class Contender(LeasedKey):
         return waiter.departures <= 0
 
     async def _landmark(self) -> Obstacle:
-        """Return the waiter that stood a stride before this one when it joined, or ``UNKNOWN``."""
+        """Return the waiter that was one stride ahead of this one when it joined, or ``UNKNOWN``."""
         namespace = self._client.namespace
         read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
         try:
             answer = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
-        except ClientError as error:  # compacted, as a rule; a failure that lasts is raised by the look
-            logger.info("%s: %s; looking at the queue", self.key, error)
+        except ClientError as error:  # usually a compaction; the next poll raises a persistent failure
+            logger.info("%s: %s; reading the queue", self.key, error)
             return UNKNOWN
         if not answer.kvs or not all(kv.lease for kv in answer.kvs):
             return UNKNOWN
         return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True)
 
     async def _look(self) -> tuple[Obstacle | None, int]:
-        """Return what is in the way, and as of which revision; the same read proves that this key exists."""
+        """Return the blocker and the revision of the read, which also proves that this key exists."""
         attempts = Attempts(self._session, self.key, on=is_outage)
         turn = self._turn
         while True:
@@ -344,7 +345,7 @@ class Contender(LeasedKey):
                 await attempts.after(error)
 
     async def _look_past_data(self, attempts: Attempts) -> Obstacle | None:
-        """Return what is in the way. It takes several reads, so their result is of no single revision."""
+        """Return the blocker, skipping data keys. This takes several reads, so the result has no single revision."""
         self._saw_data = True
         queue = await leased_keys(self._client, *self._turn.rivals, timeout=attempts.timeout)
         before = [item for item in reversed(queue) if item.create_revision < self.token]
@@ -352,7 +353,7 @@ class Contender(LeasedKey):
         if obstacle is None:
             await self._read([], attempts.timeout)
             return None
-        return replace(obstacle, departures=0)  # counting might take a deletion twice: look again after each
+        return replace(obstacle, departures=0)  # counting could see a deletion twice: poll after each one
 
     async def _read(self, reads: Sequence[Get], timeout: float) -> tuple[Before, int]:
         """Return the results of some reads and their revision, at which this contender's key exists."""
@@ -364,7 +365,7 @@ class Contender(LeasedKey):
         return [result.range(index) for index in range(len(reads))], result.revision
 
     async def _announce(self) -> int:
-        """Write this contender's key anew, which wakes who sleeps behind it; return the revision."""
+        """Rewrite this contender's key to wake the waiters that watch it, and return the revision."""
         attempts = Attempts(self._session, self.key, on=is_outage)
         while True:
             self._session.check()
@@ -405,7 +406,7 @@ class Contender(LeasedKey):
             raise self._wake_error
 
     def _woken(self, error: ClientError | None) -> None:
-        """Look again. A compacted watch is a reason to look again too; other failures are told."""
+        """Wake the waiter to poll again. Errors other than a compaction are raised in the waiter."""
         if self._wake is not None and not self._wake.done():
             if error is not None and not isinstance(error, CompactedError):
                 self._wake_error = error
@@ -420,7 +421,7 @@ class Contender(LeasedKey):
             self._woken(None)
 
     async def holders(self, most: int) -> list[KeyValue]:
-        """Return the keys of those that hold, ``most`` at most; for a message, so soon or not at all."""
+        """Return up to ``most`` holder keys, with a short timeout because they are only for an error message."""
         turn = self._turn
         if turn.places > 1:
             found = await leased_keys(self._client, *turn.rivals, timeout=HOLDERS_SECONDS)
@@ -432,20 +433,18 @@ class Contender(LeasedKey):
     # leaving
 
     async def leave(self) -> bool:
-        """Take the key out of the queue; return whether it was still there.
+        """Remove the key from the queue and return whether it still existed.
 
-        Runs to its end despite cancellation. Gives up when the session's ttl has passed, since then the lease is gone.
+        Shielded from cancellation. Gives up after the session's TTL, when the lease has expired anyway.
         """
         self.stop_following()
         return await shielded(self._leave())
 
     async def abandon(self, *, end_session: bool) -> None:
-        """Undo an attempt that did not succeed: afterwards there is no key, or the session is ended.
-
-        Runs to its end despite cancellation.
+        """Undo a failed attempt by deleting the key or closing the session. Shielded from cancellation.
 
         Args:
-            end_session: End the session anyway; its lease takes the key along.
+            end_session: Always close the session; revoking its lease deletes the key.
         """
         self.stop_following()
         if end_session:
@@ -454,14 +453,14 @@ class Contender(LeasedKey):
             await shielded(self._leave())
 
     async def leave_at_once(self, seconds: float) -> bool:
-        """Make one attempt to leave; return whether the key was there and is gone for good.
+        """Make one attempt to leave. Return whether the key existed and is permanently gone.
 
-        Otherwise, and after a cancellation, :meth:`leave` has to follow.
+        After False or a cancellation, the caller must call :meth:`leave`.
         """
         seconds = min(seconds, self._session.remaining)
         if self._unknown or self.deleted or seconds <= 0:
             return False
-        request = rpc_pb2.DeleteRangeRequest(key=self._full_key)  # no condition: nobody else ever has this name
+        request = rpc_pb2.DeleteRangeRequest(key=self._full_key)  # unconditional: the key name is unique
         try:
             result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
         except (ClientError, RuntimeError) as error:
@@ -475,7 +474,7 @@ class Contender(LeasedKey):
 
     async def _leave(self) -> bool:
         if self._writing is not None and not self._writing.done():
-            await asyncio.gather(self._writing, return_exceptions=True)  # it notes what there is to take back
+            await asyncio.gather(self._writing, return_exceptions=True)  # it records what must be undone
         condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
         attempts = Attempts(self._session, self.key)
         existed = self._existed
@@ -484,10 +483,10 @@ class Contender(LeasedKey):
                 result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
             except (ClientError, RuntimeError) as error:
                 if not is_outage(error):
-                    logger.warning("%s could not be removed, so its session is ended: %s", self.key, error)
+                    logger.warning("could not remove %s, closing its session: %s", self.key, error)
                     await self._session.close()
                     break
-                # After a lost response that cannot be known. Repeating is harmless: the condition names this very key.
+                # Unknown after a lost response. Retrying is safe: the condition matches only this key.
                 existed |= isinstance(error, OutcomeUnknownError)
                 await attempts.backoff(error)
             else:
@@ -498,7 +497,7 @@ class Contender(LeasedKey):
         return existed
 
     async def _remove_late(self, revision: int) -> None:
-        """Remove the key again if an attempt whose answer was lost arrives after all."""
+        """Remove the key again if an attempt whose response was lost is applied late."""
         self.deleted = False
         until = now() + LATE_SECONDS
         attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS)

@@ -1,15 +1,15 @@
-"""Waiting for one's turn by counting those that leave.
+"""Waiting in a queue by counting deletions.
 
-Who joins a queue learns how many are before it, and nobody can come between them later. So its turn has come when
-enough keys with a smaller create revision were deleted. A watch tells that, with no key read, and of any number of
-waiters at once. The waiters of one client share that watch.
+A contender learns on joining how many keys precede it, and no key can be inserted ahead of it later. Its turn comes
+when enough keys with a smaller create revision have been deleted. One watch, shared by a client's waiters, reports that
+for all of them without any reads.
 
-Each deletion is counted once at most: a waiter knows up to which revision it has counted. A deletion that is missed
-makes it late, never early; wherever that may have happened, it is told to look at the queue. Data that is stored among
-the contenders is counted too and never leaves, so once a waiter has seen some, nobody counts.
+Each deletion is counted at most once, because a waiter tracks the last revision it counted. A missed deletion makes a
+waiter late, never early, and waiters reread the queue whenever one may have been missed. Data keys among the contenders
+inflate the count and never leave, so counting stops once a waiter has seen one.
 
-Every client that counts hears of every release. So only those count for whom that is cheaper than to sleep and read the
-queue afterwards, see :meth:`Countdown.pays`.
+A counting client receives an event for every release. So waiters count only when that is cheaper than sleeping and then
+reading the queue; see :meth:`Countdown.is_worthwhile`.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from recipes.client.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError
 
 CROWD = 16
-"""So many waiters of one client count wherever they stand: an event costs about as much as sorting so many keys."""
+"""With this many waiters on one client, all of them count: an event costs about as much as sorting this many keys."""
 
 RECENT_MAX = 1024
-"""Deletions that are remembered for waiters whose answer was overtaken by events."""
+"""The number of deletions remembered for waiters whose response arrives after later events."""
 
 
 @dataclass(slots=True, eq=False)
 class Waiter:
-    """One that counts.
+    """A waiter that counts deletions.
 
     Attributes:
         token: The create revision of its key.
-        departures: How many of those before it have yet to leave; its turn has come at 0 or less.
-        revision: As of which revision that is so.
-        wake: Called when its turn has come, or it has to look.
+        departures: How many predecessors must still leave; its turn comes at 0 or less.
+        revision: The revision up to which deletions are counted.
+        wake: Called when its turn has come or it must reread the queue.
     """
 
     token: int
@@ -65,16 +65,15 @@ class Waiter:
 
 
 class Countdown(WatchSink):
-    """The waiters of one client in one queue.
+    """One client's waiters in one queue.
 
     Args:
-        watches: The client's watches.
-        prefix: What the keys of the queue begin with, namespace included.
-        look_seconds: How long a silent watch is trusted.
+        prefix: The queue's key prefix, including the namespace.
+        poll_seconds: The fallback poll interval while the watch is silent.
 
     Attributes:
-        waiting: How many wait, whether they count or sleep.
-        has_data: Whether one of them has seen a key without a lease in the queue.
+        waiting: The number of waiters, counting or sleeping.
+        has_data: Whether a waiter has seen a key without a lease in the queue.
     """
 
     def __init__(self, watches: WatchHub, prefix: bytes, look_seconds: float) -> None:
@@ -91,7 +90,7 @@ class Countdown(WatchSink):
         self._recent_after = 0  # every deletion after this revision is remembered, or yet to come
 
     def pays(self, departures: int, stride: int) -> bool:
-        """Return whether to count so many departures: as a rule, if that makes ``stride`` events a waiter at most."""
+        """Return whether counting is worthwhile: usually, if it costs at most ``stride`` events per waiter."""
         return self.waiting >= CROWD or departures <= stride * self.waiting
 
     def add(self, waiter: Waiter) -> None:
@@ -107,14 +106,14 @@ class Countdown(WatchSink):
             self._check_progress(None)
 
     def remove(self, waiter: Waiter) -> None:
-        """Count no more for a waiter."""
+        """Stop counting for a waiter."""
         if self._waiters.get(waiter.token) is waiter:
             del self._waiters[waiter.token]
         if not self._waiters:
             self._stop()
 
     def doubt(self, error: ClientError | None = None) -> None:
-        """Have all look at the queue: a deletion may have been missed."""
+        """Make all waiters reread the queue, because a deletion may have been missed."""
         self._stop()
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters.values():
@@ -132,7 +131,7 @@ class Countdown(WatchSink):
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         deletions = [(event.kv.mod_revision, event.prev_kv.create_revision) for event in events]
         tokens = sorted(created for _, created in deletions)
-        if not tokens[0]:  # what was deleted has been compacted away
+        if not tokens[0]:  # the previous value was compacted
             self.doubt()
             return
         self._recent += deletions
@@ -163,12 +162,12 @@ class Countdown(WatchSink):
         self._recent.clear()
 
     def _check_progress(self, before: tuple[int, int] | None) -> None:
-        """Have the first waiter look, for all, if it has not moved since the last time."""
+        """Make the first waiter poll on behalf of all if it has not advanced since the last check."""
         first = self._waiters[min(self._waiters)]
         state = (first.token, first.departures)
         if state == before:
             first.wake(None)
-        # Who joins a crowd counts without checking for data, so the first stall is examined promptly.
+        # Waiters that join a crowded queue do not check for data keys, so the first stall is examined early.
         seconds = self._look_seconds / (40 if self._was_crowded and state != before else 2)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 
@@ -178,14 +177,14 @@ after_fork_in_child(_countdowns.clear)
 
 
 def is_crowded(client: Client, prefix: bytes) -> bool:
-    """Return whether so many of a client wait in a queue that any further one counts."""
+    """Return whether a client has so many waiters in a queue that every new one counts deletions."""
     countdown = _countdowns.get((client._core.watches, client.namespace + prefix))
     return countdown is not None and countdown.waiting >= CROWD and not countdown.has_data
 
 
 @contextmanager
 def waiting_in(client: Client, prefix: bytes, look_seconds: float) -> Iterator[Countdown]:
-    """Be one of a client's waiters in a queue during the body."""
+    """Register as one of a client's waiters in a queue for the duration of the block."""
     where = (client._core.watches, client.namespace + prefix)
     countdown = _countdowns.get(where)
     if countdown is None:

@@ -1,7 +1,7 @@
-"""Leader election: a lock with a value that everybody can follow.
+"""Leader election: a lock whose value any client can observe.
 
-Keys and order are those of :mod:`recipes.locks.contender`; the key's value is what the candidate proposes. Works
-together with ``etcdctl elect``, Go's ``concurrency.Election`` and the servers' election service on the same name.
+Keys and ordering follow :mod:`recipes.locks.contender`; each key holds its candidate's value. Interoperates with
+``etcdctl elect``, Go's ``concurrency.Election`` and the server's election service on the same name.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from recipes.locks.lock_loss import OnLost
 
 
 class Leader:
-    """Who leads, as seen by an observer.
+    """The leader of an election, as seen by an observer.
 
     Attributes:
         item: The leader's key; its ``create_revision`` is the fencing token.
@@ -50,17 +50,17 @@ class Leader:
 
     @property
     def value(self) -> bytes:
-        """What the leader proclaims."""
+        """The value that the leader proclaimed."""
         return self.item.value
 
     @property
     def text(self) -> str:
-        """What the leader proclaims, as text."""
+        """The proclaimed value, decoded as a string."""
         return self.item.text
 
     @property
     def fencing_token(self) -> int:
-        """A number that grows with every leader."""
+        """A number that increases with each new leader."""
         return self.item.create_revision
 
     def __eq__(self, other: object) -> bool:
@@ -74,18 +74,18 @@ class Leader:
 
 
 class Leadership(Held):
-    """A leadership that is held; made by :class:`Election`."""
+    """The handle of an elected leader, returned by :class:`Election`."""
 
     def __init__(self, candidacy: _Candidacy, contender: Contender, session: Session, what: str) -> None:
         super().__init__(contender, session, what=what)
         self._candidacy = candidacy
 
     async def proclaim(self, value: Storable) -> None:
-        """Change what the leader proclaims; the leadership goes on.
+        """Update the leader's value without a new election.
 
         Raises:
-            NotLeaderError: it does not lead any more.
-            OutcomeUnknownError: the answer was lost.
+            NotLeaderError: this candidate is no longer the leader.
+            OutcomeUnknownError: the response was lost.
         """
         if self._given_up or self.lost.is_set():
             raise NotLeaderError(f"cannot proclaim: {self.lost_error()}")
@@ -99,18 +99,18 @@ class Leadership(Held):
             raise NotLeaderError(f"cannot proclaim: {self.lost_error()}")
 
     async def resign(self) -> bool:
-        """Give the leadership up. Runs to its end despite cancellation; may be called again.
+        """Give up leadership. Idempotent, and completes even if cancelled.
 
         Returns:
-            Whether it led until now; False when the leadership had been lost.
+            True if this candidate was still the leader, False if leadership had been lost.
         """
         return False if self._given_up else await self._candidacy.release()
 
 
 class _Candidacy(Acquirable[Leadership]):
-    """One candidate: what it acquires is the leadership."""
+    """One candidate, which acquires the leadership."""
 
-    _WAITED_FOR = "somebody else leads"
+    _WAITED_FOR = "another candidate is the leader"
 
     def __init__(self, client: Client, name: str, **options: Unpack[HoldOptions]) -> None:
         super().__init__(client, f"leadership of {name!r}", **options)
@@ -125,14 +125,14 @@ class _Candidacy(Acquirable[Leadership]):
 
 
 class Election:
-    """An election for a name.
+    """A leader election on a name.
 
     Args:
         client: The client.
-        name: What is led, below the client's namespace.
-        ttl: Seconds after which another candidate leads when this process dies; for sessions of the election's own.
-        session: A session to stand with, instead of one for each campaign.
-        on_lost: What a loss does to the body of ``async with election.lead(...)``: ``"cancel"`` or ``"event"``.
+        name: The election's name, relative to the client's namespace.
+        ttl: Seconds until another candidate takes over if this process dies. Ignored if ``session`` is given.
+        session: The session to campaign with. Defaults to a new session for each campaign.
+        on_lost: How losing leadership affects the ``async with election.lead(...)`` body: ``"cancel"`` or ``"event"``.
 
     ::
 
@@ -141,7 +141,7 @@ class Election:
             await kv.txn(when=[leadership.guard()], then=[Put("report", "...")])
 
         async for leader in election.observe():
-            print(leader.text if leader else "nobody leads")
+            print(leader.text if leader else "no leader")
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class Election:
         self._ttl = ttl
         self._session = session
         self._on_lost = on_lost
-        self._candidacy()  # refuses wrong arguments here and now
+        self._candidacy()  # validates the arguments early
 
     def _candidacy(self, value: Storable | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
         return _Candidacy(
@@ -173,16 +173,16 @@ class Election:
         )
 
     async def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
-        """Stand for election and wait to be elected.
+        """Campaign and wait until elected.
 
         Args:
-            value: What to proclaim; host and process id by default.
-            timeout: Seconds to wait; for ever when None.
+            value: The value to proclaim. Defaults to the host name and process ID.
+            timeout: Seconds to wait, or None to wait forever.
 
         Raises:
-            AcquireTimeoutError: the time passed. The candidacy is withdrawn.
-            SessionLostError: the session ended; a candidate without one stands no longer.
-            ClientError: the servers refused.
+            AcquireTimeoutError: the timeout expired. The candidacy is withdrawn.
+            SessionLostError: the session was lost, which ends the candidacy.
+            ClientError: the server rejected the request.
         """
         return await self._candidacy(value).acquire(timeout=timeout)
 
@@ -194,15 +194,15 @@ class Election:
         return LeadContext(self._candidacy(value, timeout))
 
     async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
-        """Return who leads now, None when nobody does."""
+        """Return the current leader, or None if there is none."""
         item = await oldest_leased(self._client, self._prefix, timeout=timeout)
         return None if item is None else Leader(item)
 
     async def observe(self) -> AsyncGenerator[Leader | None, None]:
-        """Follow who leads: yields the present leader, or None, at once, then each change and each proclamation.
+        """Yield the current leader or None immediately, then every leader change and proclamation.
 
-        Never yields an older leader after a newer one, unless the store was wiped or restored from a backup: then the
-        leaders of the store as it is now follow. A slow reader misses nothing but may lag behind.
+        Leaders are yielded in order. If the store is wiped or restored from a backup, the sequence continues with the
+        leaders of the new store. A slow reader may lag but misses nothing.
         """
         observer = _Observer(self._client, self._prefix)
         try:
@@ -232,12 +232,12 @@ class LeadContext:
 
 
 class _Observer:
-    """The leaders in their order: the smallest create revision after each revision of the prefix."""
+    """Tracks the sequence of leaders: the key with the smallest create revision after each revision."""
 
     def __init__(self, client: Client, prefix: bytes) -> None:
         self._cut = len(client.namespace)
         self._candidates: dict[bytes, kv_pb2.KeyValue] = {}
-        self._first: kv_pb2.KeyValue | None = None  # None also while it has to be sought
+        self._first: kv_pb2.KeyValue | None = None  # also None when it must be recomputed
         self._queue: deque[Leader | None] = deque()
         self._last: Leader | None = None
         self._told = False

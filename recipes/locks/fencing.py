@@ -1,8 +1,8 @@
-"""Something held under a session: the base of held locks, leaderships, partitions and jobs. ::
+"""Fencing for resources held under a session: the base class of held locks, leaderships, partitions and jobs. ::
 
 held.fencing_token   # 42, the revision at which its key was created; the next holder's is higher
 held.guard()         # for a txn: "the key of revision 42 is still there"
-held.lost            # set when the session ends or somebody deletes the key
+held.lost            # set when the session ends or another client deletes the key
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from recipes.errors import SessionLostError
 
 
 class HeldKey(Protocol):
-    """A leased key that is there for as long as something is held: a contender's, or a claim."""
+    """A leased key that exists while a resource is held: a contender's key or a claim."""
 
     @property
     def key(self) -> bytes:
@@ -28,33 +28,33 @@ class HeldKey(Protocol):
 
     @property
     def token(self) -> int:
-        """Its create revision."""
+        """The key's create revision."""
         ...
 
     @property
     def deleted(self) -> bool:
-        """Whether somebody was seen to delete it."""
+        """Whether the key is known to have been deleted."""
         ...
 
     def guard(self) -> Compare:
-        """Return the condition that it still exists."""
+        """Return the txn condition that the key still exists."""
         ...
 
     def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Have ``callback()`` called once when it is seen to be deleted."""
+        """Call ``callback()`` once when the key's deletion is detected."""
         ...
 
 
 class Held:
-    """What is held; made by a recipe.
+    """The handle of a held resource, returned by a recipe.
 
-    Without fencing no distributed lock excludes a holder that was paused: it wakes up, believes, and writes. Put
-    :meth:`guard` into the txns that write what the lock protects, or hand :attr:`fencing_token` to a store that refuses
-    smaller tokens than it has seen.
+    Without fencing, no distributed lock can stop a paused holder from resuming and writing after it has lost the lock.
+    Add :meth:`guard` to every txn that writes protected data, or pass :attr:`fencing_token` to an external store that
+    rejects tokens lower than the highest it has seen.
 
     Attributes:
-        session: What keeps it.
-        lost: Set when it is lost: the session ended, or somebody deleted its key.
+        session: The session that owns the key.
+        lost: Set when the session ends or another client deletes the key.
     """
 
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:
@@ -75,7 +75,7 @@ class Held:
             self.lost.set()
 
     def _dismiss(self) -> None:
-        """Note that this is given up on purpose: nobody is to be told of a loss."""
+        """Mark this as released on purpose, so that no loss is reported."""
         if not self._given_up and self.lost.is_set():
             self._why_ended = self._loss()
         self._given_up = True
@@ -84,18 +84,18 @@ class Held:
     @property
     @any_thread
     def key(self) -> str:
-        """The key, below the client's namespace."""
+        """The key, relative to the client's namespace."""
         return to_text(self._contender.key)
 
     @property
     @any_thread
     def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
+        """The key's create revision, which increases with each new holder."""
         return self._contender.token
 
     @any_thread
     def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
+        """Return a txn condition that is true only while the resource is still held.
 
         ::
 
@@ -105,10 +105,10 @@ class Held:
 
     @any_thread
     def check(self) -> None:
-        """Raise if it is lost.
+        """Check that the resource is still held.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: it was lost.
         """
         if self.lost.is_set():
             raise self.lost_error()
@@ -120,8 +120,8 @@ class Held:
         return SessionLostError(f"{self._what} is no longer held: {why}")
 
     def _loss(self) -> str:
-        """Return what ended it, other than its release."""
-        return self.session.loss if self._session_is_lost() else f"somebody deleted its key {self.key!r}"
+        """Return the reason for the loss."""
+        return self.session.loss if self._session_is_lost() else f"another client deleted its key {self.key!r}"
 
     def _session_is_lost(self) -> bool:
         return self.session.state is SessionState.LOST

@@ -1,4 +1,4 @@
-"""Finding the leased keys below a prefix, without reading the data that is stored among them.
+"""Finding the leased keys under a prefix without reading the data keys among them.
 
 Only a leased key contends for a lock: ``orders/7/status`` is data, even while ``orders/7`` is locked. A range request
 cannot filter by lease, but a txn can compare the leases of a whole range on the server. So a range that has both kinds
@@ -21,7 +21,7 @@ from recipes.client.session import attempt_seconds
 from recipes.client.types import KeyValue
 
 _PAGE_KEYS = 4  # read from each mixed range
-_PARTS = 16  # into which the rest of it is split
+_PARTS = 16  # subranges that the remainder is split into
 _RANGES_PER_TXN = 64  # servers allow 128 operations, counting each level of nesting
 
 
@@ -48,14 +48,14 @@ class LeaseSearch:
         self._revision = 0
 
     def request(self) -> rpc_pb2.TxnRequest:
-        """Return the next txn, which only reads."""
+        """Return the next read-only txn."""
         request = rpc_pb2.TxnRequest()
         for start, end in self.pending[:_RANGES_PER_TXN]:
             _probe(request.success.add().request_txn, start, end)
         return request
 
     def receive(self, response: rpc_pb2.TxnResponse) -> None:
-        """Take the response to the last :meth:`request`."""
+        """Process the response to the last :meth:`request`."""
         del self.pending[:_RANGES_PER_TXN]
         self._revision = self._revision or response.header.revision
         for probe in (one.response_txn for one in response.responses if not one.response_txn.succeeded):
@@ -67,7 +67,7 @@ class LeaseSearch:
 
 
 async def leased_keys(client: Client, *prefixes: bytes, timeout: float | timedelta | None = None) -> list[KeyValue]:
-    """Return the leased keys below some prefixes, oldest first; see :class:`LeaseSearch`."""
+    """Return the leased keys under the prefixes, oldest first; see :class:`LeaseSearch`."""
     deadline = None if timeout is None else now() + in_seconds(timeout)
     search = LeaseSearch(*(client.namespace + prefix for prefix in prefixes))
     while search.pending:
@@ -77,7 +77,7 @@ async def leased_keys(client: Client, *prefixes: bytes, timeout: float | timedel
 
 
 async def oldest_leased(client: Client, prefix: bytes, *, timeout: float | timedelta | None = None) -> KeyValue | None:
-    """Return the leased key below a prefix that was created first: the holder of a lock, or the leader."""
+    """Return the oldest leased key under a prefix: the lock holder, or the leader."""
     oldest = (await client.range(prefix, prefix=True, sort_by="create", limit=1, timeout=timeout)).first
     if oldest is None or oldest.lease_id:
         return oldest
@@ -85,7 +85,7 @@ async def oldest_leased(client: Client, prefix: bytes, *, timeout: float | timed
 
 
 def _probe(txn: rpc_pb2.TxnRequest, start: bytes, end: bytes) -> None:
-    """Read nothing of a range of data, all of a leased range, and the first keys and the last of a mixed one."""
+    """Add reads that skip a data-only range, fetch a leased range, and sample both ends of a mixed range."""
     compare_leases(txn, start, end, leased=False)
     some = txn.failure.add().request_txn
     compare_leases(some, start, end, leased=True)

@@ -1,6 +1,6 @@
-"""What the loss of something held does to the body of its ``async with``. ::
+"""Cancels the ``async with`` body when its lock, or another held resource, is lost. ::
 
-async with Lock(kv, "report"):   # a Body ties this task to the lock
+async with Lock(kv, "report"):   # a LossScope ties this task to the lock
     await render()               # the lease ends: CancelledError is raised here,
 ...                              # and leaves the block as SessionLostError
 """
@@ -14,28 +14,28 @@ from recipes.client.session import LostEvent
 from recipes.errors import SessionLostError
 
 OnLost: TypeAlias = Literal["cancel", "event"]
-"""What a loss does to the body: cancel it and raise, or only set ``lost``."""
+"""The action on loss: cancel the body and raise, or only set ``lost``."""
 
 
 def check_on_lost(on_lost: OnLost) -> OnLost:
-    """Return what a loss does to the body if it is one of the choices.
+    """Validate and return an ``on_lost`` argument.
 
     Raises:
-        ValueError: it is none.
+        ValueError: the value is not one of the choices.
     """
     if on_lost not in ("cancel", "event"):
-        raise ValueError(f'on_lost={on_lost!r}: give "cancel" or "event"')
+        raise ValueError(f'on_lost={on_lost!r}: expected "cancel" or "event"')
     return on_lost
 
 
 class HeldObject(Protocol):
-    """What a body can depend on."""
+    """The interface of a held resource that :class:`LossScope` needs."""
 
     lost: LostEvent
     _given_up: bool
 
     def check(self) -> None:
-        """Raise if it is lost."""
+        """Raise if the resource was lost."""
         ...
 
     def lost_error(self) -> SessionLostError:
@@ -46,9 +46,9 @@ class HeldObject(Protocol):
 
 
 class Body:
-    """Ties the body of a ``with`` to something held: cancels it on loss, and turns that into an error.
+    """A cancel scope that cancels the ``with`` body when a held resource is lost, and raises an error instead.
 
-    The cancellation is the body's own affair: it is taken back when the body is left, as ``asyncio.timeout`` does.
+    Like ``asyncio.timeout``, it uncancels the task on exit, so the cancellation does not escape the body.
     """
 
     def __init__(self, held: HeldObject) -> None:
@@ -65,10 +65,10 @@ class Body:
             self._task.cancel()
 
     async def leave(self, kind: type[BaseException] | None) -> None:
-        """End the tie as the body is left with an exception of ``kind``, None for none.
+        """Exit the scope. ``kind`` is the type of the body's exception, or None.
 
         Raises:
-            SessionLostError: it was lost, and the body has no other exception.
+            SessionLostError: the resource was lost, and the body raised no other exception.
         """
         lost = self._held.lost.is_set() and not self._held._given_up
         self._over = True
@@ -76,7 +76,7 @@ class Body:
             delivered = kind is not None and issubclass(kind, asyncio.CancelledError)
             from_outside = self._task.uncancel() > self._cancelling
             if not delivered:
-                # The body ended before the cancellation reached it, or swallowed it; it must not hit what comes next.
+                # The body finished before the cancellation arrived, or swallowed it; it must not hit later code.
                 try:
                     await asyncio.sleep(0)
                 except asyncio.CancelledError:

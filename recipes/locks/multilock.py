@@ -1,7 +1,7 @@
-"""Several locks at once: all or none.
+"""Acquiring several locks together, all or none.
 
-The keys are those of :class:`~recipes.locks.lock.Lock`, so single locks and multi-locks exclude each other. The names
-are always taken in the same order, whatever the caller's, so two multi-locks never wait for each other in a circle.
+The keys are those of :class:`~recipes.locks.lock.Lock`, so single locks and multi-locks exclude each other. Names are
+always acquired in sorted order, so two multi-locks cannot deadlock.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from recipes.locks.lock_loss import OnLost
 
 
 class HeldLocks:
-    """Locks that are held together: ``held["accounts/ada"]`` is one of them, iterating gives all, ordered by name.
+    """Locks that are held together. Index by name, as in ``held["accounts/ada"]``, or iterate in name order.
 
     Attributes:
-        session: What keeps them.
-        lost: Set when any of them is lost.
+        session: The session that owns the keys.
+        lost: Set when any of the locks is lost.
     """
 
     def __init__(self, locks: dict[str, HeldLock], session: Session) -> None:
@@ -54,7 +54,7 @@ class HeldLocks:
 
     @any_thread
     def guards(self) -> list[Compare]:
-        """Return the conditions that all of them are still held, for a txn's ``when``.
+        """Return conditions for a txn's ``when`` that are true only while all the locks are held.
 
         ::
 
@@ -64,10 +64,10 @@ class HeldLocks:
 
     @any_thread
     def check(self) -> None:
-        """Raise if any is lost.
+        """Check that all the locks are still held.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: a lock was lost.
         """
         if self.lost.is_set():
             raise self.lost_error()
@@ -84,17 +84,17 @@ class HeldLocks:
 class MultiLock(Acquirable[HeldLocks]):
     """Locks on several names, acquired together.
 
-    Tasks may share an object: each acquires all locks for itself and waits for the others.
+    Tasks may share one object; each acquires all the locks separately and waits for the others.
 
     Args:
         client: The client.
-        names: What is locked, below the client's namespace; in any order.
-        ttl: Seconds after which others get the locks when this process dies; for a session of its own.
-        session: A session to hold the locks with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What the loss of any does to the body of ``async with``: ``"cancel"`` cancels it and raises
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the keys for people who look; host and process id by default.
-        timeout: Seconds that ``async with`` waits for all of them; for ever when None.
+        names: The lock names, in any order, relative to the client's namespace.
+        ttl: Seconds until the locks are freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the locks with. Defaults to a new session for each acquisition.
+        on_lost: How losing any lock affects the ``async with`` body: ``"cancel"`` cancels it and raises
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the keys to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``async with`` waits for all the locks, or None to wait forever.
 
     ::
 
@@ -115,11 +115,11 @@ class MultiLock(Acquirable[HeldLocks]):
     ) -> None:
         check_client(client)
         if isinstance(names, str | bytes):
-            raise TypeError(f"names={names!r}: give a list of names; for a single one there is Lock")
+            raise TypeError(f"names={names!r}: expected a list of names; use Lock for a single name")
         raw = [to_bytes(name) for name in names]
         self._names = sorted(set(raw))
         if not self._names or b"" in self._names or len(self._names) < len(raw):
-            raise ValueError(f"names={[to_text(name) for name in raw]!r}: give one or more names, none empty or twice")
+            raise ValueError(f"names={[to_text(name) for name in raw]!r}: expected one or more unique, non-empty names")
         super().__init__(
             client,
             f"locks {', '.join(repr(to_text(name)) for name in self._names)}",

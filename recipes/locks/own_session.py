@@ -1,7 +1,7 @@
-"""The session of one acquisition, whose lease may come from the one before and go on to the next.
+"""The private session of one acquisition, whose lease may be reused across acquisitions.
 
-For its holder it is a session like any other, which ends at the release. The lease outlives it only if it surely has no
-key: the holder's keys were seen to be deleted, and the program has not named the lease, as it must to attach a key.
+To the holder it is an ordinary session that ends on release. The lease is reused only if it certainly has no keys: the
+holder's keys were confirmed deleted, and the program never read the lease ID, which it needs to attach a key.
 """
 
 from __future__ import annotations
@@ -15,11 +15,7 @@ from recipes.client.types import unnamed_leases
 
 
 class OwnSession:
-    """Gives a session its lease, and takes it back.
-
-    Args:
-        client: The client.
-        ttl: The session's ttl.
+    """Opens a session with a new or spare lease, and recycles the lease afterwards.
 
     Attributes:
         session: The session; open after :meth:`take_spare` or :meth:`grant`.
@@ -33,7 +29,7 @@ class OwnSession:
         self._granted_at = 0.0
 
     def take_spare(self) -> bool:
-        """Open the session with a spare lease; return whether there was one. The servers may have ended it since."""
+        """Open the session with a spare lease, and return whether there was one. The lease may have expired since."""
         session = self.session
         spare = session.client._core.spare_leases().take(session.ttl)
         if spare is None:
@@ -52,15 +48,15 @@ class OwnSession:
         unnamed_leases.add(self.session._lease_id)
 
     def pass_on(self) -> bool:
-        """End the session, whose keys are gone, and keep its lease; return False if it has to be closed instead."""
+        """End the session, whose keys are gone, and recycle its lease. Return False if it must be closed instead."""
         session = self.session
         keeper = session._keeper
         if keeper is None or keeper.lease_id not in unnamed_leases or session.state is not SessionState.CONNECTED:
             return False
-        # Who asks from now on gets an id that no server knows, and cannot touch the next holder's lease.
+        # Later callers get an ID that no server knows, so they cannot touch the next holder's lease.
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
-        # Asked again: another thread may have named the lease in between.
+        # Check again: another thread may have read the lease ID in between.
         if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
             session._lease_id = keeper.lease_id
             return False

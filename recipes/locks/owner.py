@@ -1,4 +1,4 @@
-"""Who acquires and holds: a task, or the thread of a blocking program."""
+"""The identity of a lock's owner: a task, or a thread in a blocking program."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from recipes.client.background import on_background_thread
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 """The blocking caller on whose behalf code runs on the background loop.
 
-It counts on that loop only: every task and thread that copies the context would otherwise be the same holder."""
+It applies only on that loop: every task and thread that copies the context would otherwise be the same holder."""
 
 
 class _ThreadState(threading.local):
@@ -21,16 +21,16 @@ class _ThreadState(threading.local):
 
 
 this_thread = _ThreadState()
-"""``stand_in`` holds locks in place of a pooled thread, while that runs one function."""
+"""``stand_in`` owns locks in place of a pooled thread while that thread runs one function."""
 
 
 def blocking_caller() -> threading.Thread:
-    """Return who holds what blocking code acquires on this thread now."""
+    """Return the owner of locks that blocking code acquires on this thread."""
     return this_thread.stand_in or threading.current_thread()
 
 
 def current_caller() -> object:
-    """Return who acquires and holds: the running task, or the thread of a blocking caller."""
+    """Return the current lock owner: the running task, or the thread of a blocking caller."""
     if (who := caller.get()) is not None and on_background_thread():
         return who
     try:
@@ -44,9 +44,9 @@ def current_caller() -> object:
 
 
 def _in_wait_for(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
-    """Return who called ``asyncio.wait_for`` if that made this task.
+    """Return the task that called ``asyncio.wait_for``, if that call created ``task``.
 
-    Python 3.11 runs what is waited for as a task of its own; later versions do not.
+    Python 3.11 runs the awaitable in a separate task; later versions do not.
     """
     for callback, _ in task._callbacks or ():
         if getattr(callback, "func", None) is asyncio.tasks._release_waiter:  # type: ignore[attr-defined]
@@ -58,7 +58,7 @@ def _in_wait_for(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
 
 
 def may_come_back(who: object) -> bool:
-    """Return whether a caller may still come back: a task that only acquires has ended by then."""
+    """Return whether a caller is still running and could release. A task that only acquires has finished by then."""
     if isinstance(who, threading.Thread):
         return who.is_alive()
     return isinstance(who, asyncio.Task) and not who.done()

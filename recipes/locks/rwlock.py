@@ -1,7 +1,7 @@
-"""A read-write lock: many readers or one writer; first come, first served, so neither side starves.
+"""A read-write lock: many readers or one writer, in FIFO order so that neither side starves.
 
-Keys: ``<name>/read/<lease hex>-<unique id>`` and ``<name>/write/..``. A reader waits for the nearest writer before it,
-a writer for the nearest of either side.
+Keys: ``<name>/read/<lease hex>-<unique id>`` and ``<name>/write/..``. A reader waits for the nearest preceding writer;
+a writer waits for its nearest predecessor of either kind.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from recipes.locks.wait_rules import Exclusive
 
 
 class RWLock:
-    """A read-write lock on a name; makes the objects that are acquired.
+    """A fair read-write lock on a name. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
 
-    A task that holds one side must release it before it asks for either side again: it would wait for itself. Asking
-    through the same ``RWLock`` is refused with a ``RuntimeError``; there is no upgrade from reading to writing.
+    A task that holds either side must release it before acquiring again, or it would deadlock. Trying that through the
+    same ``RWLock`` raises ``RuntimeError``. A read lock cannot be upgraded to a write lock.
 
     Args:
         client: The client.
-        name: What is locked, below the client's namespace.
-        ttl: Seconds after which others get the lock when this process dies; for sessions of the locks' own.
-        session: A session to hold the locks with; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``async with``: ``"cancel"`` cancels it and raises
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the keys for people who look; host and process id by default.
-        timeout: Seconds that ``async with`` waits for the lock; for ever when None.
+        name: The lock's name, relative to the client's namespace.
+        ttl: Seconds until the lock is freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the locks with. Defaults to a new session for each acquisition.
+        on_lost: How losing the lock affects the ``async with`` body: ``"cancel"`` cancels it and raises
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the keys to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``async with`` waits for the lock, or None to wait forever.
 
     ::
 
@@ -66,14 +66,14 @@ class RWLock:
         self.name = to_text(to_bytes(name))
         self._options = HoldOptions(ttl=ttl, session=session, on_lost=on_lost, owner=owner, timeout=timeout)
         self._sides: WeakSet[ReadWriteSide] = WeakSet()
-        self.read_lock()  # refuses wrong arguments here and now
+        self.read_lock()  # validates the arguments early
 
     def read_lock(self) -> ReadWriteSide:
-        """Return a new lock for reading: held together with other readers."""
+        """Return a new read lock, which is shared with other readers."""
         return self._side(READERS, WRITERS)
 
     def write_lock(self) -> ReadWriteSide:
-        """Return a new lock for writing: held alone."""
+        """Return a new write lock, which is exclusive."""
         return self._side(WRITERS, WRITERS, READERS)
 
     def _side(self, side: str, *rivals: str) -> ReadWriteSide:
@@ -87,12 +87,12 @@ class RWLock:
         )
 
     async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that hold it now, readers or one writer; their values are the owners' texts."""
+        """Return the keys of the current holders: readers or one writer. Each value is the holder's ``owner``."""
         queue = await self.contenders(timeout=timeout)
         return queue[: self._holding(queue)]
 
     async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that wait, in the order in which they came."""
+        """Return the waiters' keys in queue order."""
         queue = await self.contenders(timeout=timeout)
         return queue[self._holding(queue) :]
 
@@ -101,7 +101,7 @@ class RWLock:
         return holding([item.raw_key.startswith(writers) for item in queue])
 
     async def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
+        """Return the keys of all holders and waiters in queue order. Each contains ``/read/`` or ``/write/``."""
         sides = (queue_prefix(self._base + side.encode()) for side in (READERS, WRITERS))
         return await leased_keys(self._client, *sides, timeout=timeout)
 
@@ -110,7 +110,7 @@ class RWLock:
 
 
 class ReadWriteSide(Acquirable[HeldLock]):
-    """One side of a read-write lock; made by :class:`RWLock`."""
+    """The read or write side of an :class:`RWLock`."""
 
     def __init__(
         self,
@@ -137,16 +137,15 @@ class ReadWriteSide(Acquirable[HeldLock]):
         mine = next((side for side in self._siblings if side is not self and side.is_held_by(who)), None)
         if mine is not None:
             raise RuntimeError(
-                f"the caller holds the {mine._what} and would wait for itself: release it before you acquire "
-                f"the {self._what}"
+                f"the caller holds the {mine._what} and would deadlock: release it before acquiring the {self._what}"
             )
 
 
 def holding(writing: Sequence[bool]) -> int:
-    """Return how many of a queue hold: the readers before the first writer, or that one if nobody is before it.
+    """Return the number of holders in a queue: the leading readers, or else the first writer.
 
     Args:
-        writing: Of each contender, in order, whether it wants to write.
+        writing: Whether each contender, in order, is a writer.
 
     >>> holding([False, False, True]), holding([True, False]), holding([])
     (2, 1, 0)

@@ -1,7 +1,7 @@
-"""A semaphore: n permits for tasks, processes and machines; first come, first served.
+"""A fair (FIFO) distributed semaphore with n permits, for tasks, processes and machines.
 
-Keys: ``<name>/permits/<lease hex>-<unique id>``, the n created first being the holders, and ``<name>/size``, the n on
-which all users have to agree.
+Keys: ``<name>/permits/<lease hex>-<unique id>``, of which the n oldest are the holders, and ``<name>/size``, which
+stores n. All clients must agree on n.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from recipes.locks.lock_loss import OnLost
 from recipes.locks.wait_rules import Permits
 
 PERMITS_MAX = 10_000
-"""The most permits of one semaphore: a waiter that has slept far behind reads so many keys to find its place."""
+"""The maximum permits per semaphore. A waiter far back in the queue reads this many keys to find its position."""
 
 
 class HeldPermit(Held):
-    """A permit of a semaphore that is held."""
+    """The handle of a held semaphore permit."""
 
 
 class Semaphore(Acquirable[HeldPermit]):
-    """A semaphore on a name.
+    """A fair distributed semaphore on a name.
 
-    Tasks may share an object: each acquires a permit for itself.
+    Tasks may share one object; each acquires its own permit.
 
     Args:
         client: The client.
-        name: The semaphore's name, below the client's namespace.
-        permits: How many hold at a time; the same for all users, who are refused otherwise.
-        ttl: Seconds after which a permit is free again when this process dies; for a session of its own.
-        session: A session to hold the permit with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``async with``: ``"cancel"`` cancels it and raises
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the key for people who look; host and process id by default.
-        timeout: Seconds that ``async with`` waits for a permit; for ever when None.
+        name: The semaphore's name, relative to the client's namespace.
+        permits: The maximum number of concurrent holders. A client that uses a different number is rejected.
+        ttl: Seconds until a permit is freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the permit with. Defaults to a new session for each acquisition.
+        on_lost: How losing the permit affects the ``async with`` body: ``"cancel"`` cancels it and raises
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the key to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``async with`` waits for a permit, or None to wait forever.
 
     ::
 
@@ -82,11 +82,11 @@ class Semaphore(Acquirable[HeldPermit]):
         return HeldPermit(places[0], session, what=f"a permit of {self._what}")
 
     async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that hold a permit now; their values are the owners' texts."""
+        """Return the keys of the current permit holders. Each value is the holder's ``owner``."""
         return (await self._queue(timeout))[: self.permits]
 
     async def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that wait, in the order in which they will get a permit."""
+        """Return the waiters' keys in queue order."""
         return (await self._queue(timeout))[self.permits :]
 
     async def _queue(self, timeout: float | timedelta | None) -> list[KeyValue]:

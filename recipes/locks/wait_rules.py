@@ -1,16 +1,16 @@
-"""Whose turn it is: when a contender in a queue holds, and what it waits for until then.
+"""Wait rules: when a contender becomes a holder, and what it watches until then.
 
-A queue is a set of leased keys ordered by create revision (:mod:`recipes.locks.contender`). A lock, the two sides of a
-read-write lock and a semaphore differ only in how the keys *before* one's own decide:
+A queue is a set of leased keys ordered by create revision (:mod:`recipes.locks.contender`). Locks, read-write locks and
+semaphores differ only in how they treat a contender's *predecessors*:
 
-- :class:`Exclusive` holds when none of its rivals is before, and waits for the deletion of the nearest: every contender
-  for a lock or the writing side, only the writers for the reading side;
-- :class:`Permits` holds when fewer than n are before. Those near the front count who leaves
-  (:mod:`recipes.locks.countdown`); those far behind sleep until a key some places before their own changes: a holder
-  that had to wait writes its key anew when its turn comes;
-- :class:`Admission`, of a double barrier, holds when a group that includes it was admitted, and waits for that.
+- :class:`Exclusive` holds when no conflicting key precedes it, and watches the nearest one for deletion. Every
+  contender conflicts with a mutex or a writer; only writers conflict with a reader.
+- :class:`Permits` holds when fewer than n keys precede it. Waiters near the front count deletions
+  (:mod:`recipes.locks.countdown`). Those further back sleep until a key a few positions ahead changes: a contender that
+  had to wait rewrites its key when it acquires.
+- :class:`Admission`, for double barriers, holds once a group that includes it has been admitted.
 
-So a release wakes those whose turn it is, and is told to a few more.
+A release therefore wakes the next holders and notifies only a few other waiters.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Before: TypeAlias = Sequence[RangeResult | list[KeyValue]]
 """The keys found by each read of :meth:`Exclusive.before`."""
 
 STRIDE_MAX = 16
-"""So many waiters of different clients can get their permits at once; as many clients are told of each release."""
+"""How many waiters on different clients can acquire permits concurrently. Each release notifies as many clients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Obstacle:
         key: A key, or the start of a range, relative to the client's namespace.
         range_end: The end of the range; empty for a single key.
         puts: Whether a write counts too, not only a deletion.
-        departures: If not 0, the range is the queue, and so many of those before the contender have to leave it.
+        departures: If not 0, the range is the queue, and this many predecessors must leave it.
     """
 
     key: bytes
@@ -50,21 +50,21 @@ class Obstacle:
 
 
 UNKNOWN = Obstacle(b"")
-"""Data is stored among the contenders, so it takes another look to tell what is in the way."""
+"""Data keys are mixed with the contenders, so finding the blocker takes another read."""
 
 
 class Exclusive:
-    """Holds when no rival is before.
+    """Holds when no conflicting contender precedes it.
 
     Args:
-        rivals: Prefixes of the rivals' keys.
+        rivals: The key prefixes of conflicting contenders.
 
     Attributes:
-        places: How many hold at a time.
-        stride: How many waiters at the front count who leaves, instead of watching one key.
-        announces: Whether a contender that waited writes its key anew when it holds, for those behind it.
-        terms: Conditions under which one may join at all.
-        reads_queue: Whether :meth:`before` reads the rivals' keys, among which data may be stored.
+        places: The maximum number of concurrent holders.
+        stride: How many waiters at the front count deletions instead of watching one key.
+        announces: Whether a contender that waited rewrites its key on acquiring, to wake later waiters.
+        terms: Preconditions for joining the queue.
+        reads_queue: Whether :meth:`before` reads the queue's keys, which may be mixed with data keys.
     """
 
     places = 1
@@ -77,7 +77,7 @@ class Exclusive:
         self.rivals = rivals
 
     def before(self, revision: int = 0) -> list[Get]:
-        """Return the reads that show who is before: created up to ``revision``, or at all when it is 0."""
+        """Return the reads that find predecessors: keys created up to ``revision``, or all keys if it is 0."""
         return [newest(prefix, revision, 1) for prefix in self.rivals]
 
     def obstacle(self, before: Before, token: int) -> Obstacle | None:
@@ -91,23 +91,22 @@ class Exclusive:
         return None if nearest is None else Obstacle(nearest.raw_key)
 
     def behind(self, count: int) -> Obstacle | None:
-        """Return what to wait for when so many are before, in a queue where nothing but their number matters."""
+        """Return the blocker behind ``count`` predecessors, for a queue in which only their number matters."""
         if count < self.places:
             return None
         return Obstacle(self.rivals[0], prefix_end(self.rivals[0]), departures=count - self.places + 1)
 
     async def settle(self, client: Client, timeout: float) -> None:
-        """Make the terms hold, or raise because others have agreed on different ones."""
+        """Establish ``terms``, or raise if other clients use different ones."""
 
 
 class Agreed(Exclusive):
-    """A turn that depends on a number on which all have to agree.
+    """A wait rule that depends on a size on which all clients must agree.
 
     Args:
         prefix: The prefix of all keys.
-        size: The number.
-        size_key: Where it is stored.
-        what: What it is for, for messages.
+        size_key: The key that stores the size.
+        what: The recipe's description, for error messages.
     """
 
     def __init__(self, prefix: bytes, size: int, size_key: bytes, what: str) -> None:
@@ -125,7 +124,7 @@ class Agreed(Exclusive):
 
 
 class Permits(Agreed):
-    """Holds when fewer than ``size`` are before."""
+    """Holds when fewer than ``size`` contenders precede it."""
 
     announces = True
 
@@ -145,18 +144,17 @@ class Permits(Agreed):
 
 
 class Admission(Agreed):
-    """Holds when a group that includes the contender was admitted; see :mod:`recipes.primitives.double_barrier`.
+    """Holds once a group that includes the contender is admitted; see :mod:`recipes.primitives.double_barrier`.
 
     Args:
         prefix: The prefix of all keys.
-        size: How many make a group.
-        size_key: Where that number is stored.
-        what: What it is for, for messages.
-        groups: The prefix of the keys of admitted groups.
+        size: The group size.
+        size_key: The key that stores the size.
+        what: The recipe's description, for error messages.
+        groups: The key prefix of admitted groups.
 
     Attributes:
-        group: The contender's group, once it was admitted: its members' keys were created after the first of these
-            revisions, and up to the second.
+        group: The admitted group as a range of its members' create revisions: start exclusive, end inclusive.
     """
 
     reads_queue = False
@@ -167,7 +165,7 @@ class Admission(Agreed):
         self.group = (0, 0)
 
     def before(self, revision: int = 0) -> list[Get]:
-        # Who has just joined cannot be in a group yet; afterwards it is in the first that reaches its key.
+        # A new contender cannot be in a group yet. Later it belongs to the first group that covers its key.
         if not revision:
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]
@@ -190,23 +188,24 @@ def group_key(groups: bytes, last: int) -> bytes:
 
 
 async def agree_on_size(client: Client, key: bytes, size: int, what: str, *, timeout: float | None = None) -> None:
-    """Store a number on which all users of a name must agree, or compare it with the stored one.
+    """Store the size that all clients of a name must agree on, or compare it with the stored size.
 
     Raises:
-        SizeConflictError: another number is stored.
+        SizeConflictError: a different size is stored.
     """
     result = await client.txn(
         when=[Version(key) == 0], then=[Put(key, str(size))], otherwise=[Get(key)], timeout=timeout
     )
     if not result.succeeded and (stored := result.range(0)[0].value) != str(size).encode():
         raise SizeConflictError(
-            f"{what} is in use with size {stored.decode(errors='replace')}, not {size}: all must give the same; "
-            f"to change it, delete the key {key.decode(errors='replace')!r} while nobody uses it"
+            f"{what} is in use with size {stored.decode(errors='replace')}, not {size}: all clients must use "
+            f"the same size; to change it, delete the key {key.decode(errors='replace')!r} while it is not in "
+            "use"
         )
 
 
 def newest(prefix: bytes, revision: int, limit: int) -> Get:
-    """Return the read of the keys created last, up to ``revision`` if it is not 0, the newest first; with leases."""
+    """Return a read of the newest keys with their leases, newest first, created up to ``revision`` unless it is 0."""
     return Get(prefix, prefix=True, max_create_revision=revision, sort_by="create", descending=True, limit=limit)
 
 

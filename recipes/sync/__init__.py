@@ -1,4 +1,4 @@
-"""The recipes for blocking code: the names, parameters and semantics of ``recipes``, without ``await``. ::
+"""The blocking API: the same names, parameters and semantics as ``recipes``, without ``await``. ::
 
     from recipes.sync import Client, Lock, Put
 
@@ -6,12 +6,12 @@
         with Lock(kv, "jobs/nightly", ttl=10) as held:
             kv.txn(when=[held.guard()], then=[Put("result", "done")])
 
-One thread a process does the work, whatever number of threads call; leases stay alive while the caller blocks. Every
-object may be used from any thread, and clients in a forked child too (gunicorn, celery). Ctrl-C ends a call that waits,
-and leaves no key and no lease behind.
+One background thread per process does the I/O for all calling threads, and leases stay alive while a caller blocks.
+Every object is thread-safe, and clients also work in a forked child (gunicorn, Celery). Ctrl-C interrupts a blocked
+call and leaves no key or lease behind.
 
-One thing differs, since a thread cannot be stopped from outside: the body of ``with`` goes on when what it holds is
-lost. ``held.lost`` tells, ``held.guard()`` protects, and the end of the body raises
+There is one difference, because a thread cannot be cancelled: the ``with`` body keeps running if its lock is lost.
+Check ``held.lost`` and protect writes with ``held.guard()``. Leaving the block then raises
 :class:`~recipes.errors.SessionLostError`.
 """
 

@@ -1,11 +1,11 @@
-"""The threads on which callbacks of blocking programs run: in order for one function, and none waits for another.
+"""The thread pool for listeners in blocking programs: calls are ordered per listener, and listeners are independent.
 
-A :class:`Lane` holds what one function is still to be told. A lane that has something stands in the queue once, so a
-function is never called twice at a time. There are as many threads as functions that are busy, up to
-:data:`THREADS_MAX`; beyond that, lanes wait for a thread.
+A :class:`SerialExecutor` holds one listener's pending calls. It is queued at most once, so a listener never runs
+concurrently with itself. The pool has one thread per busy listener, up to :data:`THREADS_MAX`; beyond that, listeners
+wait for a thread.
 
-This holds for functions that are told something. A function that does work, such as a queue's handler, gets a thread of
-its own; one that answers a question runs on the background loop (:mod:`recipes.sync.bridge`).
+This applies only to listeners. A handler, such as a queue's, gets its own thread, and an inline callback runs on the
+background loop (:mod:`recipes.sync.bridge`).
 """
 
 from __future__ import annotations
@@ -22,48 +22,44 @@ from recipes.client.forking import after_fork_in_child
 logger = logging.getLogger(__name__)
 
 THREADS_MAX = 32
-"""So many functions may hang before they hold up others: a thread costs some memory, and functions may be many."""
+"""How many listeners may block before they delay others. Bounded because each thread costs memory."""
 
 
 class Lane:
-    """What one function is to be told.
-
-    Args:
-        function: The function.
-    """
+    """The pending calls of one listener, run one at a time and in order."""
 
     __slots__ = ("_calls", "_tellers", "function")
 
     def __init__(self, function: Callable[..., object]) -> None:
         self.function = function
         self._calls: deque[tuple[object, ...]] = deque()
-        self._tellers: Tellers | None = None  # in whose queue the lane stands, or whose thread it has
+        self._tellers: Tellers | None = None  # the pool in which this executor is queued or running
 
     def tell(self, args: tuple[object, ...]) -> None:
-        """Have the function called with these arguments, after what it is to be told already."""
+        """Queue a call with these arguments after the pending ones."""
         _tellers.tell(self, args)
 
     def call_next(self) -> None:
-        """Call the function once."""
+        """Run the oldest pending call."""
         try:
             perform_blocking(self.function, *self._calls.popleft())
-        except BaseException:  # sys.exit() would end only this thread, and the function would never be told again
+        except BaseException:  # sys.exit() would end only this thread, and the listener would never be called again
             logger.exception("%r failed", self.function)
 
 
 class Tellers:
-    """Threads, and the lanes that wait for one."""
+    """A thread pool and the executors waiting for a thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._lanes: queue.SimpleQueue[Lane] = queue.SimpleQueue()
         self._threads = 0
-        self._free = 0  # threads without a lane, less the lanes without a thread
+        self._free = 0  # idle threads minus waiting executors
 
     def tell(self, lane: Lane, args: tuple[object, ...]) -> None:
-        """Add a call to a lane, and see that it gets a thread."""
+        """Add a call to an executor and schedule the executor on a thread."""
         with self._lock:
-            if lane._tellers is not self:  # it is idle, or a forked child inherited what its parent has to tell
+            if lane._tellers is not self:  # idle, or a forked child inherited its parent's pending calls
                 lane._tellers = self
                 lane._calls.clear()
                 self._free -= 1
@@ -90,7 +86,7 @@ _tellers = Tellers()
 
 
 def _after_fork() -> None:
-    """The threads are the parent's."""
+    """Replace the pool, whose threads exist only in the parent."""
     global _tellers
     _tellers = Tellers()
 

@@ -14,14 +14,14 @@ from recipes.client.txn import Operation, Put, Txn
 
 
 def serialized_values(values: Sequence[Storable]) -> Sequence[Storable]:
-    """Return a batch of values as they are stored."""
+    """Serialize a batch of values."""
     if isinstance(values, str | bytes | dict):
         return values
     return [to_value(value) for value in values]
 
 
 def serialized_operations(operations: Sequence[Operation]) -> Sequence[Operation]:
-    """Return the operations of a txn with their values as they are stored."""
+    """Return a txn's operations with their values serialized."""
     if not isinstance(operations, Sequence) or isinstance(operations, str | bytes):
         return operations
     return [_serialized(operation) for operation in operations]

@@ -1,11 +1,11 @@
-"""The threads on which functions that do work run, such as a queue's handler.
+"""The thread pool for blocking handlers, such as a queue's.
 
-A function never waits for a thread: it gets the one that became idle last, or a new one. Starting a thread for each
-function would cost the loop as much as a request does. The standard library's executor does not fit: its threads keep
-the process from ending, and never end when idle.
+A handler never waits for a thread: it gets the most recently idle one, or a new one. Starting a thread per call would
+cost the loop as much as a request. ``ThreadPoolExecutor`` is unsuitable because its threads block process exit and
+never time out when idle.
 
-A function inherits neither the context variables nor the locks of the one before it. What is in ``threading.local``
-stays, such as a connection to a database; after a failure, which may have broken that, the thread ends.
+A handler inherits neither the context variables nor the locks of the previous one. ``threading.local`` state, such as a
+database connection, is kept. After a failure, which may have broken that state, the thread exits.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from recipes.client.forking import after_fork_in_child
 from recipes.locks.owner import this_thread
 
 IDLE_SECONDS = 2.0
-"""A thread ends after so long without work, and with it what functions left in ``threading.local``."""
+"""A thread exits after this much idle time, which also frees its ``threading.local`` state."""
 
 _Inbox = SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
 
 _idle: dict[_Inbox, bool] = {}
-"""The inboxes of idle threads, oldest first. Who takes one out, which is atomic, decides what its thread does next."""
+"""The inboxes of idle threads, oldest first. Removing one is atomic and gives the remover control of its thread."""
 
 after_fork_in_child(_idle.clear)
 
 
 class _Shift(threading.Thread):
-    """Stands for a thread, as the holder of locks, while it runs one function; is itself never started."""
+    """A placeholder thread that owns the locks acquired during one call. It is never started."""
 
     def __init__(self) -> None:
         super().__init__(name="recipes-work")
@@ -48,11 +48,11 @@ class _Shift(threading.Thread):
 
 
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
-    """Call a function on a thread that does nothing else meanwhile, with no context variable set.
+    """Call a function on a dedicated thread, in an empty context.
 
     Args:
-        function: Returns whether it went well, and does not raise.
-        ended: Called after it, when the thread can be given the next function.
+        function: Returns whether it succeeded. Must not raise.
+        ended: Called afterwards, once the thread can accept the next function.
     """
     try:
         inbox, _ = _idle.popitem()

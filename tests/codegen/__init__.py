@@ -1,1 +1,1 @@
-"""Writes the blocking proxies; see ``python -m tests.codegen``."""
+"""The generator of the blocking proxies; run ``python -m tests.codegen``."""

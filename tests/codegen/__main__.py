@@ -1,8 +1,8 @@
-"""Writes the blocking proxies: ``python -m tests.codegen``, after a public signature of the recipes changed.
+"""Generates the blocking proxies. Run ``python -m tests.codegen`` after changing a public signature or docstring.
 
-Read from the sources, not from the running objects, since annotations and docstrings are what the proxies are for. For
-each public class that has something asynchronous about it, a class of the same name with the same parameters appears in
-the same path below ``recipes/sync``; everything else is the recipes' own. How types translate:
+It parses the source instead of inspecting live objects, since the proxies exist to carry annotations and docstrings.
+Each public class with an asynchronous API gets a class with the same name and parameters at the same path under
+``recipes/sync``; all other names are re-exported. Types translate as follows:
 
 =============================  =======================================  ==========================================
 asynchronous                   blocking                                 through
@@ -12,12 +12,12 @@ asynchronous                   blocking                                 through
 ``async with``, ``async for``  ``with``, ``for``                        ``enter``, ``leave``, ``Within``, ``Stream``
 ``asyncio.Event``              :class:`~recipes.sync.bridge.Event`      ``wrap``
 a value, a txn's operations    the same, serialized by the caller       ``to_value``, ``serializing``
-a function that is told        the same                                 ``telling``
-a function that is awaited     a plain function                         ``working``
-a function that answers        the same                                 ``answering``
+a listener                     the same                                 ``as_listener``
+an async handler               a plain function                         ``as_handler``
+an inline callback             the same                                 ``as_inline``
 =============================  =======================================  ==========================================
 
-A test proves that what is checked in is what this program writes.
+A test checks that the committed files match this program's output.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ TARGET = ROOT / "recipes" / "sync"
 
 
 def write_all() -> dict[str, str]:
-    """Return every file, by its name, before formatting."""
+    """Return the unformatted text of every generated file, by name."""
     modules: dict[str, ModuleWriter] = {}
     texts: dict[str, str] = {}
     waiting = [name for name in sorted(offered()) if needs_proxy(name)]
@@ -58,12 +58,12 @@ def write_all() -> dict[str, str]:
 
 
 def path_of(module: str) -> str:
-    """Return the path of a module's twin below ``recipes/sync``, without a suffix."""
+    """Return the path of a module's proxy under ``recipes/sync``, without a suffix."""
     return module.removeprefix("recipes.").replace(".", "/")
 
 
 def write_package(package: str) -> str:
-    """Return the ``__init__.py`` of a package's twin."""
+    """Return the ``__init__.py`` of a proxy package."""
     lines = [f'"""Blocking proxies of :mod:`{package}`. {GENERATED}"""']
     if twin_module(package) in MOVED:
         lines += ["", "from recipes._base.moved_modules import forward_moved", "__getattr__ = forward_moved(__name__)"]
@@ -77,7 +77,7 @@ def write_table(proxies: set[Name]) -> str:
 
 
 def write_init(proxies: set[Name]) -> str:
-    """Return the package's surface: the names of ``recipes``."""
+    """Return ``recipes/sync/__init__.py``, which exports the same names as ``recipes``."""
     package = ast.parse((TARGET / "__init__.py").read_text())
     blocking, shared = [], []
     for name in recipes.__all__:
@@ -112,13 +112,13 @@ def write_init(proxies: set[Name]) -> str:
 
 
 def formatted(texts: dict[str, str], directory: Path) -> dict[str, str]:
-    """Write files into a directory, have ruff put them in order, and return their texts."""
+    """Write files to a directory, format them with ruff, and return their contents."""
     for name, text in texts.items():
         directory.joinpath(name).parent.mkdir(parents=True, exist_ok=True)
         directory.joinpath(name).write_text(text + "\n")
     paths = [str(directory / name) for name in texts]
     ruff = [sys.executable, "-m", "ruff"]
-    ours = 'lint.isort.known-first-party = ["kvserver", "recipes"]'  # also what is not in its place yet
+    ours = 'lint.isort.known-first-party = ["kvserver", "recipes"]'  # also covers modules that are not generated yet
     settings = ["--config", str(ROOT / "pyproject.toml"), "--config", ours, "--quiet"]
     subprocess.run([*ruff, "check", "--fix", "--select", "I,F401,UP,RUF022", *settings, *paths], check=True)
     subprocess.run([*ruff, "format", *settings, *paths], check=True)
@@ -126,7 +126,7 @@ def formatted(texts: dict[str, str], directory: Path) -> dict[str, str]:
 
 
 def written() -> set[str]:
-    """Return the files in the package that this program wrote, now or earlier."""
+    """Return the generated files currently in the package, including stale ones."""
     paths = [path for path in TARGET.rglob("*.py") if GENERATED in path.read_text().partition("\n")[0]]
     return {path.relative_to(TARGET).as_posix() for path in paths}
 

@@ -1,4 +1,4 @@
-"""The sources of the recipes, read: who offers what, and which classes have something asynchronous about them."""
+"""Parses the recipes' source to find the exported names and the classes with an asynchronous API."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import recipes
 ROOT = Path(recipes.__file__).parent.parent
 
 NO_PROXY = frozenset({"Rpc", "Strategy"})
-"""Left out: the raw protocol, which is asynchronous only, and what users write themselves."""
+"""Excluded: the raw protocol, which is asynchronous only, and classes that users implement."""
 
 HIDDEN = frozenset({"after_fork", "rpc", "add_callback", "is_held_by", "loss"})
-"""Methods and attributes between the recipes themselves."""
+"""Methods and attributes that are internal to the recipes."""
 
 DUNDERS = frozenset({"__len__", "__contains__", "__getitem__", "__iter__", "__bool__"})
 
@@ -27,12 +27,12 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class UnknownShapeError(Exception):
-    """A signature that this program has no translation for."""
+    """A signature that the generator cannot translate."""
 
 
 @dataclass
 class Source:
-    """One module of the recipes, read."""
+    """One parsed module of the recipes."""
 
     name: str
     imports: dict[str, Name] = field(default_factory=dict)
@@ -43,7 +43,7 @@ class Source:
 
 @cache
 def source(module: str) -> Source:
-    """Read a module."""
+    """Parse a module."""
     path = ROOT.joinpath(*module.split("."))
     tree = ast.parse(
         (path.with_suffix(".py") if path.with_suffix(".py").exists() else path / "__init__.py").read_text()
@@ -78,12 +78,12 @@ def definition(module: str, name: str) -> Name:
 
 
 def class_of(name: Name) -> ast.ClassDef | None:
-    """Return the class that a name stands for, if it is one of the recipes'."""
+    """Return a name's class definition, if it is defined in the recipes."""
     return source(name[0]).classes.get(name[1]) if name[0].startswith("recipes") else None
 
 
 def bases(name: Name) -> Iterator[tuple[Name, dict[str, ast.expr]]]:
-    """Return a class and all it inherits from, with what stands for the type variables of each."""
+    """Yield a class and its ancestors, each with the bindings of its type variables."""
     yield name, {}
     node = class_of(name)
     for base in node.bases if node is not None else ():
@@ -141,7 +141,7 @@ class Member:
 
 
 def members(name: Name) -> dict[str, Member]:
-    """Return what a class has to offer."""
+    """Return a class's public members."""
     found: dict[str, Member] = {}
     for ancestor, types in bases(name):
         node = class_of(ancestor)
@@ -161,12 +161,12 @@ def members(name: Name) -> dict[str, Member]:
 
 
 def is_public(name: str) -> bool:
-    """Return whether users call it."""
+    """Return whether a member name is public."""
     return not name.startswith("_") or name.startswith("__a") or name == "__init__" or name in DUNDERS
 
 
 def attributes(module: str, init: Function) -> Iterator[Attribute]:
-    """Return the public attributes that a constructor sets, with their types as far as they are plain to see."""
+    """Yield the public attributes that a constructor sets, with their inferred types."""
     given = {argument.arg: argument.annotation for argument in [*init.args.args, *init.args.kwonlyargs]}
     target: ast.expr
     annotation: ast.expr | None
@@ -187,7 +187,7 @@ def attributes(module: str, init: Function) -> Iterator[Attribute]:
 
 
 def type_of(module: str, value: ast.expr, given: dict[str, ast.expr | None]) -> ast.expr | None:
-    """Return the type of a simple expression in a constructor, None when it is not plain to see."""
+    """Infer the type of a simple expression in a constructor, or return None."""
     match value:
         case ast.Name(name):
             return given.get(name)
@@ -216,7 +216,7 @@ _deciding: set[Name] = set()
 
 @cache
 def needs_proxy(name: Name) -> bool:
-    """Return whether a class has something asynchronous about it, itself or in what it gives."""
+    """Return whether a class has an asynchronous API, directly or in the objects it returns."""
     node = class_of(name)
     if node is None or name[1] in NO_PROXY or name[1].startswith("_") or is_event(name) or name[0] == "recipes.errors":
         return False
@@ -247,6 +247,6 @@ def offered() -> frozenset[Name]:
 
 
 def is_offered(name: Name) -> bool:
-    """Return whether users have a class: it is exported, or a type that they write as they like."""
+    """Return whether a class is exported, or is a type that users construct themselves."""
     node = class_of(name)
     return name in offered() or (node is not None and any(ast.unparse(base) == "Protocol" for base in node.bases))

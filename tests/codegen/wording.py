@@ -1,4 +1,4 @@
-"""Docstrings in blocking terms."""
+"""Rewrites docstrings for the blocking API."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _BLOCKING: list[tuple[str, str]] = [
 
 
 def documentation(node: Function | ast.ClassDef, depth: int) -> str:
-    """Return a docstring in blocking terms."""
+    """Return a docstring rewritten for the blocking API."""
     text = ast.get_docstring(node) or ""
     for pattern, replacement in _BLOCKING:
         text = re.sub(pattern, replacement, text)
@@ -41,7 +41,7 @@ def documentation(node: Function | ast.ClassDef, depth: int) -> str:
 
 
 def attribute_text(node: ast.ClassDef, name: str) -> str:
-    """Return what a class's docstring says about an attribute, as the docstring of a property."""
+    """Return an attribute's entry in its class's docstring, formatted as a property docstring."""
     text = ast.get_docstring(node) or ""
     found = re.search(rf"^    {name}: (.+(?:\n {{8,}}.+)*)", text, re.MULTILINE)
     if found is None:

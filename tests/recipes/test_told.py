@@ -123,13 +123,13 @@ async def test_a_view_that_is_not_open_does_not_look_empty(node: EmbeddedNode) -
 
 async def test_a_txn_names_what_does_not_belong_into_it(node: EmbeddedNode) -> None:
     async with node.client() as kv:
-        with pytest.raises(TypeError, match=r"when=Version\('k'\) == 0: give a list of conditions"):
+        with pytest.raises(TypeError, match=r"when=Version\('k'\) == 0: expected a list of conditions"):
             await kv.txn(when=Version("k") == 0, then=[Put("k", "v")])  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match=r"when=\[True\]: give a list of conditions"):
+        with pytest.raises(TypeError, match=r"when=\[True\]: expected a list of conditions"):
             await kv.txn(when=[True])  # type: ignore[list-item]
-        with pytest.raises(TypeError, match=r"then=\['k'\]: give a list of Put, Get, Delete and Txn"):
+        with pytest.raises(TypeError, match=r"then=\['k'\]: expected a list of Put, Get, Delete and Txn"):
             await kv.txn(then=["k"])  # type: ignore[list-item]
-        with pytest.raises(TypeError, match="a key or value is str or bytes, not int"):
+        with pytest.raises(TypeError, match="a key or value must be str or bytes, not int"):
             await kv.txn(then=[Put("k", 5)])  # type: ignore[arg-type]
 
 

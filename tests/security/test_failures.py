@@ -66,7 +66,7 @@ async def refusals(url: str, tls: Tls) -> tuple[str, str]:
         ((-2, -1), "127.0.0.1", True, "certificate has expired; renew it"),
         ((1, 99), "127.0.0.1", True, "check the clocks"),
         ((-1, 99), "localhost", True, "not valid for 'localhost'; connect with a name that it covers"),
-        ((-1, 99), "127.0.0.1", False, "names the file with the certificate that signed"),
+        ((-1, 99), "127.0.0.1", False, "to the CA certificate that signed"),
     ],
 )
 async def test_what_is_wrong_with_the_certificate_of_a_server(

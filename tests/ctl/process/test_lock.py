@@ -46,7 +46,7 @@ async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) ->
         refused = await kvctl_here(endpoint, "locks", "release", "jobs")
         assert refused == (1, "", "Error: lock jobs is not held; locks under it: jobs/a\n")
         await kvctl_here(endpoint, "locks", "release", "jobs/a")
-        lost = f"Error: lock is no longer held: somebody deleted its key {key!r}\n"
+        lost = f"Error: lock is no longer held: another client deleted its key {key!r}\n"
         assert await end_of(holder) == (1, "ann\n", lost)
 
 

@@ -78,9 +78,9 @@ async def test_a_handler_of_each_kind_runs_once(timeout: float | None) -> None:
 
 @pytest.mark.parametrize("function", [generator, async_generator])
 async def test_a_generator_never_counts_as_done(function: Callable[[object], object]) -> None:
-    with pytest.raises(TypeError, match="yields"):
+    with pytest.raises(TypeError, match="generator function"):
         Handler(partial(function))
-    with pytest.raises(TypeError, match="yields"):
+    with pytest.raises(TypeError, match="generator function"):
         await Handler(lambda item: function(item))(1)
 
 
@@ -112,7 +112,7 @@ async def test_the_limit_holds_for_a_handler_whose_cleanup_hangs(monkeypatch: py
         finally:
             await meeting.wait()
 
-    with pytest.raises(TimeoutError, match=r"did not end in 0\.01 s"):
+    with pytest.raises(TimeoutError, match=r"timed out after 0\.01 s"):
         await Handler(stubborn, 0.01)(1)
     await meeting.wait()
 
@@ -158,7 +158,7 @@ def runner(library: Any, kv: object, kind: str) -> tuple[Any, Callable[..., Any]
 
 @each_runner
 @pytest.mark.parametrize(
-    ("fault", "said"), [(meets_cancellation, "CancelledError"), (exits, "SystemExit(2)"), (hangs, "did not end in")]
+    ("fault", "said"), [(meets_cancellation, "CancelledError"), (exits, "SystemExit(2)"), (hangs, "timed out after")]
 )
 async def test_an_odd_end_is_a_failed_try(kv: Client, kind: str, fault: Any, said: str) -> None:
     worker, put, dead_letters = runner(recipes, kv, kind)
@@ -191,7 +191,7 @@ async def test_a_blocking_worker_refuses_async_and_leaves_a_hung_thread(
             worker.run(handler, timeout=0.05)
         finally:
             released.set()
-        assert "did not end in" in repr(dead_letters())
+        assert "timed out after" in repr(dead_letters())
 
 
 @pytest.mark.parametrize("kind", ["queue", "work", "group", "cron"])
@@ -221,7 +221,7 @@ async def test_an_async_condition_is_not_taken_for_true(kv: Client) -> None:
     config = recipes.HotConfig(kv, "config", model=dict, default={})
     for view in (Cache(kv, "k/"), Group(kv, "g").view(), Registry(kv).discover("api"), config):
         async with view:
-            with pytest.raises(TypeError, match="give a plain def"):
+            with pytest.raises(TypeError, match="use a plain def"):
                 await view.wait_for(hangs)
 
 

@@ -167,7 +167,7 @@ async def test_txn_branches_and_results(kv: Client) -> None:
     item = taken.range(1).first
     assert item is not None
     assert item.mod_revision == taken.revision
-    with pytest.raises(TypeError, match="no Get"):
+    with pytest.raises(TypeError, match="not a Get"):
         taken.range(0)
     again = await kv.txn(when=[Version("k") == 0], then=[Put("k", "x")], otherwise=[Get("k"), Delete("k")])
     assert not again
@@ -312,5 +312,5 @@ async def test_durations_may_be_timedeltas(endpoint: str, namespace: str) -> Non
 
 async def test_pickling_says_what_to_do_instead(kv: Client, endpoint: str) -> None:
     for thing in (kv, Lock(kv, "job"), sync.Client(endpoint)):
-        with pytest.raises(TypeError, match="make one in each process"):
+        with pytest.raises(TypeError, match="create one in each process"):
             pickle.dumps(thing)

@@ -89,12 +89,12 @@ def test_tls_from_env() -> None:
 @pytest.mark.parametrize(
     ("variables", "text"),
     [
-        ({"KVCTL_DIAL_TIMEOUT": "5"}, "KVCTL_DIAL_TIMEOUT='5': give a duration above 0 with its unit"),
-        ({"ETCDCTL_COMMAND_TIMEOUT": "0s"}, "ETCDCTL_COMMAND_TIMEOUT='0s': give a duration above 0"),
+        ({"KVCTL_DIAL_TIMEOUT": "5"}, "KVCTL_DIAL_TIMEOUT='5': expected a positive duration with a unit"),
+        ({"ETCDCTL_COMMAND_TIMEOUT": "0s"}, "ETCDCTL_COMMAND_TIMEOUT='0s': expected a positive duration"),
         ({"ETCDCTL_INSECURE_TRANSPORT": "perhaps"}, "ETCDCTL_INSECURE_TRANSPORT='perhaps'"),
         ({"ETCDCTL_USER": "ada"}, "no password for user 'ada': set ETCDCTL_PASSWORD"),
         ({"ETCDCTL_CACERT": "/none.pem"}, "there is no such file"),
-        ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "name the servers with ETCDCTL_ENDPOINTS"),
+        ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "list the servers in ETCDCTL_ENDPOINTS"),
     ],
 )
 def test_a_variable_that_does_not_fit_is_named(variables: dict[str, str], text: str) -> None:

@@ -50,7 +50,7 @@ async def test_members(kv: Client) -> None:
 
 async def test_a_leader_that_nobody_knows_is_an_error() -> None:
     async with Client(f"127.0.0.1:{refusing_port()}", timeout=0.2) as kv:
-        with pytest.raises(UnavailableError, match="name every member"):
+        with pytest.raises(UnavailableError, match="list every member"):
             await kv.maintenance.move_leader(1, timeout=0.2)
 
 

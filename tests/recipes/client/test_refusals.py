@@ -37,7 +37,7 @@ def test_a_txn_says_all_that_it_needs_but_not_without_end() -> None:
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"c")], success=[pb.RequestOp(request_txn=pb.TxnRequest(failure=puts))])
     text = missing_right(KV + b"Txn", txn.SerializeToString(), "ada")
     assert text == "user ada may not do all of this: read c, write k0, write k1 and 3 more"
-    assert "takes the role root" in missing_right(b"/etcdserverpb.Auth/UserAdd", b"", "")
+    assert "requires the root role" in missing_right(b"/etcdserverpb.Auth/UserAdd", b"", "")
 
 
 class Terminal(io.BytesIO):

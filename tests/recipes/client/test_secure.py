@@ -97,7 +97,7 @@ async def test_files_that_do_not_fit_are_refused_by_name(certificates: Certifica
         (Tls(ca=tmp_path / "absent.pem"), "absent.pem.*no such file"),
         (Tls(ca=junk), "junk.pem.*PEM"),
         (Tls(key=certificates.client_key), "needs cert="),
-        (Tls(cert=certificates.client_cert, key=certificates.server_key), "belong together"),
+        (Tls(cert=certificates.client_cert, key=certificates.server_key), "do not match"),
     ):
         with pytest.raises(ValueError, match=message):
             Client("https://a:1", tls=tls)

@@ -215,7 +215,7 @@ async def test_misuse_is_told(kv: Client) -> None:
     with pytest.raises(RuntimeError, match="not open"):
         _ = session.lease_id
     async with session:
-        with pytest.raises(RuntimeError, match="opened once"):
+        with pytest.raises(RuntimeError, match="opened only once"):
             await session.open()
 
 

@@ -277,5 +277,5 @@ async def test_misuse(kv: Client) -> None:
         _ = config.current
     with pytest.raises(ValueError, match="empty"):
         HotConfig(kv, "", model=Settings)
-    with pytest.raises(ValueError, match="debounce=-1: give seconds, 0 or more"):
+    with pytest.raises(ValueError, match="debounce=-1: expected seconds, 0 or more"):
         HotConfig(kv, "c", model=Settings, debounce=-1)

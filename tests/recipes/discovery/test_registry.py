@@ -333,7 +333,7 @@ async def test_bad_arguments(kv: Client, arguments: tuple[str, str], message: st
         Registry(kv).register(*arguments)
     with pytest.raises(ValueError, match="weight=0"):
         Registry(kv).register("s", "a:1", weight=0)
-    with pytest.raises(ValueError, match="ttl=1: give a whole number from 2 to"):
+    with pytest.raises(ValueError, match="ttl=1: expected an integer from 2 to"):
         Registry(kv).register("s", "a:1", ttl=1)
 
 

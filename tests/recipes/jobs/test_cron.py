@@ -284,7 +284,7 @@ async def test_a_wrong_clock_does_not_count_because_the_servers_were_away_at_fir
         proxy.cut()
         async with Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
             taking = asyncio.create_task(Cron(kv, "report", daily_an_hour_ago(), late=7200).next(timeout=SECONDS))
-            await eventually(lambda: "no server says what time it has" in caplog.text)
+            await eventually(lambda: "no server reported its time" in caplog.text)
             proxy.restore()
             assert (await taking).time < datetime.now(UTC)
 

@@ -626,7 +626,7 @@ async def test_bad_arguments(kv: Client) -> None:
     with pytest.raises(ValueError, match="max_tries=0"):
         Queue(kv, "mail", max_tries=0)
     queue = Queue(kv, "mail")
-    with pytest.raises(ValueError, match="priority=1000: give a whole number from 0 to 999"):
+    with pytest.raises(ValueError, match="priority=1000: expected an integer from 0 to 999"):
         await queue.put("x", priority=1000)
     with pytest.raises(ValueError, match="delay=-1"):
         await queue.put("x", delay=-1)

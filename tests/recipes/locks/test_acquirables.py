@@ -150,7 +150,7 @@ async def test_who_acquires_within_wait_for_is_told_that_it_would_wait_for_itsel
     lock = kind.make(kv)
     held = await asyncio.wait_for(lock.acquire(), SECONDS)
     assert lock.is_held_by(asyncio.current_task())
-    with pytest.raises(RuntimeError, match="would wait for itself"):
+    with pytest.raises(RuntimeError, match="would deadlock"):
         await asyncio.wait_for(asyncio.wait_for(lock.acquire(), SECONDS), SECONDS)
     other = asyncio.create_task(lock.acquire())  # waits for its turn
     assert await lock.release()
@@ -346,12 +346,12 @@ async def test_free_again_after_release(kv: Client, kind: Kind) -> None:
 @pytest.mark.parametrize(
     ("options", "error", "message"),
     [
-        ({"ttl": 0}, ValueError, "ttl=0: give a whole number from 2"),
+        ({"ttl": 0}, ValueError, "ttl=0: expected an integer from 2"),
         ({"ttl": -5}, ValueError, "ttl=-5"),
         ({"ttl": math.nan}, TypeError, "ttl=nan"),
         ({"ttl": 2.5}, TypeError, "ttl=2.5"),
         ({"ttl": "10"}, TypeError, "ttl='10'"),
-        ({"timeout": 0}, ValueError, "timeout=0: give seconds above 0"),
+        ({"timeout": 0}, ValueError, "timeout=0: expected seconds above 0"),
         ({"timeout": -1.0}, ValueError, "timeout=-1.0"),
         ({"timeout": math.nan}, ValueError, "timeout=nan"),
         ({"timeout": math.inf}, ValueError, "timeout=inf"),

@@ -89,7 +89,7 @@ async def test_a_slow_response_alone_is_no_outage(kv: Client, endpoint: str, nam
         await costs.asleep(1)
         proxy.hold_answers()
         time_up()
-        with pytest.raises(AcquireTimeoutError, match="held by somebody else") as raised:
+        with pytest.raises(AcquireTimeoutError, match="held by another client") as raised:
             await waiting
         proxy.restore()
     assert not isinstance(raised.value, UnavailableError)

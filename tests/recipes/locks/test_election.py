@@ -97,7 +97,7 @@ async def test_proclaiming_after_losing_the_key(kv: Client) -> None:
     async with Session(kv) as session:
         leadership = await Election(kv, NAME, session=session).campaign("one")
         await kv.delete(leadership.key)
-        with pytest.raises(NotLeaderError, match="somebody deleted its key"):
+        with pytest.raises(NotLeaderError, match="another client deleted its key"):
             await leadership.proclaim("two")
         assert await kv.get(leadership.key) is None
         await leadership.resign()
@@ -107,7 +107,7 @@ async def test_a_timed_out_campaign_leaves_nothing(kv: Client) -> None:
     async with Election(kv, NAME).lead("one"):
         with pytest.raises(
             AcquireTimeoutError,
-            match=r"leadership of 'elections/reports' was not acquired in 1 s; somebody else leads",
+            match=r"leadership of 'elections/reports' was not acquired in 1 s; another candidate is the leader",
         ):
             await Election(kv, NAME).campaign("two", timeout=1)
         assert (await kv.range(NAME, prefix=True)).count == 1

@@ -273,7 +273,7 @@ async def test_giving_up_inside_the_body_is_no_loss(kv: Client) -> None:
 
 
 async def test_somebody_deletes_the_key(kv: Client) -> None:
-    with pytest.raises(SessionLostError, match="somebody deleted its key"):
+    with pytest.raises(SessionLostError, match="another client deleted its key"):
         async with Lock(kv, NAME) as held:
             await kv.delete(held.key)
             await asyncio.Event().wait()
@@ -449,7 +449,7 @@ async def test_who_got_nothing_cannot_release_what_another_holds(kv: Client) -> 
     async def try_it() -> None:
         with pytest.raises(AcquireTimeoutError):
             await lock.acquire(timeout=0.05)
-        with pytest.raises(NotHeldError, match="another user of this object"):
+        with pytest.raises(NotHeldError, match="another task or thread"):
             await lock.release()
 
     async with lock as held:
@@ -466,15 +466,15 @@ async def test_acquire_as_with_the_locks_of_threading(kv: Client) -> None:
     for arguments in ((0.05,), (True, 0.05)):
         with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0.05 s"):
             await other.acquire(*arguments)
-    with pytest.raises(ValueError, match="nothing to wait for"):
+    with pytest.raises(ValueError, match="non-blocking call"):
         await other.acquire(False, 5)  # type: ignore[call-overload]
-    with pytest.raises(TypeError, match="give one timeout"):
+    with pytest.raises(TypeError, match="pass only one timeout"):
         await other.acquire(5, 5)
     await lock.release()
 
 
 async def test_swapped_arguments_are_told(kv: Client) -> None:
-    with pytest.raises(TypeError, match="give the client first, then the name: Lock"):
+    with pytest.raises(TypeError, match="pass the client first, then the name: Lock"):
         Lock(NAME, kv)  # type: ignore[arg-type]
 
 

@@ -47,7 +47,7 @@ async def test_opposite_orders_do_not_block_each_other(kv: Client, connect: Conn
 
 
 async def test_losing_one_is_losing_all(kv: Client) -> None:
-    with pytest.raises(SessionLostError, match="lock 'b' is no longer held: somebody deleted its key"):
+    with pytest.raises(SessionLostError, match="lock 'b' is no longer held: another client deleted its key"):
         async with MultiLock(kv, ["a", "b"]) as held:
             await kv.delete(held["b"].key)
             await asyncio.Event().wait()
@@ -93,7 +93,7 @@ async def test_cancelled_midway_it_leaves_nothing_also_when_it_is_cancelled_agai
 async def test_names_that_make_no_sense() -> None:
     client = Client("127.0.0.1:1")
     for names in ([], ["a", "a"], ["a", ""]):
-        with pytest.raises(ValueError, match="give one or more names"):
+        with pytest.raises(ValueError, match="expected one or more unique"):
             MultiLock(client, names)
-    with pytest.raises(TypeError, match="give a list of names"):
+    with pytest.raises(TypeError, match="expected a list of names"):
         MultiLock(client, "ab")

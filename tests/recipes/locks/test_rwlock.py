@@ -95,7 +95,7 @@ async def test_a_task_that_would_wait_for_itself_is_told(kv: Client) -> None:
     table = RWLock(kv, NAME)
     for inner in (table.read_lock(), table.write_lock()):
         async with table.read_lock():
-            with pytest.raises(RuntimeError, match=r"holds the read lock 'tables/users' and would wait for itself"):
+            with pytest.raises(RuntimeError, match=r"holds the read lock 'tables/users' and would deadlock"):
                 await inner.acquire()
         async with table.write_lock():
             with pytest.raises(RuntimeError, match="holds the write lock"):

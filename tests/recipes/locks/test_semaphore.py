@@ -95,7 +95,7 @@ async def test_all_have_to_agree_on_the_number(kv: Client) -> None:
 
 @pytest.mark.parametrize("permits", [0, -1, 10_001])
 async def test_numbers_of_permits_that_make_no_sense(permits: int) -> None:
-    with pytest.raises(ValueError, match=f"permits={permits}: give a whole number from 1 to 10000"):
+    with pytest.raises(ValueError, match=f"permits={permits}: expected an integer from 1 to 10000"):
         Semaphore(Client("127.0.0.1:1"), NAME, permits)
     with pytest.raises(TypeError, match=r"permits=1\.5"):
         Semaphore(Client("127.0.0.1:1"), NAME, 1.5)  # type: ignore[arg-type]

@@ -184,7 +184,7 @@ async def test_forked_children_do_not_hand_out_their_parents_numbers(kv: Client,
 
 async def test_blocks_that_make_no_sense() -> None:
     for block in (0, -1):
-        with pytest.raises(ValueError, match=f"block={block}: give a whole number from 1"):
+        with pytest.raises(ValueError, match=f"block={block}: expected an integer "):
             IdSequence(Client("127.0.0.1:1"), "ids", block=block)
 
 
@@ -234,6 +234,6 @@ async def test_async_functions_are_refused_before_anything_is_written(kv: Client
         return 1
 
     for functions in ({"compute": wrong}, {"compute": lambda _: 1, "along": wrong}):
-        with pytest.raises(TypeError, match="give a plain def"):
+        with pytest.raises(TypeError, match="use a plain def"):
             await Counter(kv, "visits").change(**functions)
     assert await kv.get("visits") is None

@@ -120,7 +120,7 @@ async def test_a_partition_says_why_it_was_lost_also_after_its_release(kv: Clien
         await kv.delete(partition.key)
         await asyncio.wait_for(partition.lost.wait(), SECONDS)
         assert not await partition.release()
-        with pytest.raises(SessionLostError, match="somebody deleted its key"):
+        with pytest.raises(SessionLostError, match="another client deleted its key"):
             partition.check()
 
 

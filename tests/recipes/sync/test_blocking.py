@@ -151,7 +151,7 @@ def test_what_is_held_can_be_asked_while_the_loop_is_stuck(client: Client) -> No
 
 
 def test_swapped_arguments_are_told(client: Client) -> None:
-    with pytest.raises(TypeError, match="give the client first, then the name"):
+    with pytest.raises(TypeError, match="pass the client first, then the name"):
         Lock("jobs", client)  # type: ignore[arg-type]
 
 
@@ -169,7 +169,7 @@ def test_threads_may_share_an_object(client: Client) -> None:
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(8)))
-    with lock, pytest.raises(RuntimeError, match="would wait for itself"):
+    with lock, pytest.raises(RuntimeError, match="would deadlock"):
         lock.acquire()
 
 
@@ -250,7 +250,7 @@ def test_configuration_with_callbacks_that_call_the_recipes(client: Client) -> N
 def test_a_condition_that_calls_the_recipes_is_told_that_it_cannot(client: Client) -> None:
     with (
         Registry(client).discover("web") as view,
-        pytest.raises(RuntimeError, match="would wait for itself"),
+        pytest.raises(RuntimeError, match="would deadlock"),
     ):
         view.wait_for(lambda _: client.get("k") is not None, timeout=SECONDS)
     assert call(lambda: call(lambda: 7)) == 7
@@ -258,10 +258,10 @@ def test_a_condition_that_calls_the_recipes_is_told_that_it_cannot(client: Clien
 
 def test_a_client_of_the_other_kind_is_recognised(client: Client, endpoint: str) -> None:
     async def mixed() -> None:
-        with pytest.raises(TypeError, match="this one blocks: take the recipe from"):
+        with pytest.raises(TypeError, match="blocking client: import the recipe from"):
             recipes.Lock(client, "jobs/nightly")  # type: ignore[arg-type]
         async with recipes.Client(endpoint) as kv:
-            with pytest.raises(TypeError, match="takes a client of its own"):
+            with pytest.raises(TypeError, match="needs a blocking client"):
                 Lock(kv, "jobs/nightly")  # type: ignore[arg-type]
 
     asyncio.run(mixed())
@@ -270,7 +270,7 @@ def test_a_client_of_the_other_kind_is_recognised(client: Client, endpoint: str)
 def test_what_the_recipes_make_is_not_made_by_hand() -> None:
     from recipes.sync import HeldLock
 
-    with pytest.raises(TypeError, match="made by the recipes"):
+    with pytest.raises(TypeError, match="returned by the recipes"):
         HeldLock()
 
 

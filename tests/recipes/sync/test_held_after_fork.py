@@ -29,7 +29,7 @@ if os.fork() == 0:
         try:
             thing.check()
         except SessionLostError as error:
-            assert "the process from which this one was forked" in str(error), error
+            assert "the parent process, from before the fork" in str(error), error
         else:
             raise AssertionError(thing)
     assert lock.held is None and session.state is SessionState.LOST
