@@ -43,7 +43,7 @@ the function. Handler threads inherit the value.
 
 _YIELDS = "is a generator function, so calling it does not run it: pass a function that returns"
 
-_unattended: set[asyncio.Task[Any]] = set()
+_background_tasks: set[asyncio.Task[Any]] = set()
 """Strong references to background tasks; the event loop keeps only weak ones."""
 
 
@@ -97,21 +97,21 @@ def _call(function: Callable[..., T], args: tuple[object, ...]) -> T:
     return result
 
 
-def ask(function: Callable[..., T], *args: object) -> T:
+def call_inline(function: Callable[..., T], *args: object) -> T:
     """Call a function that must be synchronous, such as a predicate, and return its result.
 
     Raises:
         TypeError: it returned a coroutine or a future, which would always be truthy.
     """
-    answer = function(*args)
-    if inspect.iscoroutine(answer):
-        answer.close()
-    elif not (asyncio.isfuture(answer) or inspect.isasyncgen(answer)):
-        return answer
+    result = function(*args)
+    if inspect.iscoroutine(result):
+        result.close()
+    elif not (asyncio.isfuture(result) or inspect.isasyncgen(result)):
+        return result
     raise TypeError(f"{_name(function)} is async, but its result is needed immediately: use a plain def")
 
 
-def tell(what: str, listener: Callable[..., object], *args: object) -> None:
+def call_listener(what: str, listener: Callable[..., object], *args: object) -> None:
     """Call a listener on the loop; an ``async`` listener runs as a task. Errors are logged as "``what`` failed"."""
 
     def ended(task: asyncio.Task[object]) -> None:
@@ -121,15 +121,15 @@ def tell(what: str, listener: Callable[..., object], *args: object) -> None:
     try:
         result = _call(listener, args)
         if inspect.iscoroutine(result):
-            leave_running(asyncio.create_task(result)).add_done_callback(ended)
+            run_in_background(asyncio.create_task(result)).add_done_callback(ended)
     except (Exception, asyncio.CancelledError):  # nothing is awaited here, so the cancellation is not the caller's
         logger.exception("%s failed", what)
 
 
-def leave_running(task: asyncio.Task[T]) -> asyncio.Task[T]:
+def run_in_background(task: asyncio.Task[T]) -> asyncio.Task[T]:
     """Keep a strong reference to a background task until it finishes, and return the task."""
-    _unattended.add(task)
-    task.add_done_callback(_unattended.discard)
+    _background_tasks.add(task)
+    task.add_done_callback(_background_tasks.discard)
     return task
 
 
@@ -185,9 +185,9 @@ class Handler(Generic[T]):
         self._timeout = check_timeout(timeout)
 
     def __call__(self, item: T) -> Awaitable[None]:
-        return self._try(item) if self._timeout is None else self._try_in_time(item, self._timeout)
+        return self._attempt(item) if self._timeout is None else self._attempt_with_timeout(item, self._timeout)
 
-    async def _try(self, item: T) -> None:
+    async def _attempt(self, item: T) -> None:
         try:
             result = await perform(self._function, item)
             if isinstance(result, concurrent.futures.Future):  # handed to an executor, and not done yet
@@ -199,22 +199,22 @@ class Handler(Generic[T]):
                 raise
             raise RuntimeError(f"{_name(self._function)} raised {error!r}: to stop the worker, call stop()") from error
 
-    async def _try_in_time(self, item: T, seconds: float) -> None:
+    async def _attempt_with_timeout(self, item: T, seconds: float) -> None:
         # Use a separate task, so that the attempt ends even if the function ignores cancellation.
-        task = asyncio.create_task(self._try(item), name="recipes-handler")
+        task = asyncio.create_task(self._attempt(item), name="recipes-handler")
         where: BaseException | None = None
         try:
-            in_time, _ = await asyncio.wait({task}, timeout=seconds)
+            finished, _ = await asyncio.wait({task}, timeout=seconds)
         finally:
             if not task.done():
                 where = await self._abandon(task)
-        if not in_time:
+        if not finished:
             raise TimeoutError(f"the handler timed out after {seconds:g} s") from where
         await perform(task.result)
 
     async def _abandon(self, task: asyncio.Task[None]) -> BaseException | None:
         """Cancel an attempt and return its exception, whose traceback shows where it hung."""
-        leave_running(task).cancel(ABANDONED)
+        run_in_background(task).cancel(ABANDONED)
         await asyncio.wait({task}, timeout=UNWIND_SECONDS)
         if not task.done():
             logger.warning("%s is still running after cancellation; abandoning it", _name(self._function))

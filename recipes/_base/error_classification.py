@@ -13,7 +13,7 @@ from kvserver.errors import Code
 AUTH_DISABLED_TEXT = "etcdserver: authentication is not enabled"
 LEARNER_TEXT = "etcdserver: rpc not supported for learner"
 
-_ELSEWHERE_TEXTS = ("etcdserver: no leader", LEARNER_TEXT, "not a primary lessor")
+_FAILOVER_TEXTS = ("etcdserver: no leader", LEARNER_TEXT, "not a primary lessor")
 
 _STALE_TEXTS = (
     "etcdserver: invalid auth token",  # it expired, or the password was changed
@@ -26,7 +26,7 @@ _STALE_TEXTS = (
 )
 STALE_TOKEN_TEXTS = frozenset(_STALE_TEXTS)
 
-_STRANGER_TEXTS = ("etcdserver: user name not found", "etcdserver: permission denied")
+_CERT_USER_TEXTS = ("etcdserver: user name not found", "etcdserver: permission denied")
 """Errors for a request with no token, which is authenticated by the name in the client certificate."""
 
 _DEFINITE_CODES = frozenset(
@@ -52,22 +52,22 @@ _NO_ROOM_FOR_REQUEST_TEXTS = (
 """Any other RESOURCE_EXHAUSTED may refer to the response to a write that was applied."""
 
 
-def wants_login(message: str, *, had_token: bool = True) -> bool:
+def needs_new_token(message: str, *, had_token: bool = True) -> bool:
     """Return whether the request was not applied and a new auth token may help.
 
-    >>> wants_login("rpc error: code = InvalidArgument desc = etcdserver: user name is empty")
+    >>> needs_new_token("rpc error: code = InvalidArgument desc = etcdserver: user name is empty")
     True
     """
-    return message.endswith(_STALE_TEXTS) or (not had_token and message.endswith(_STRANGER_TEXTS))
+    return message.endswith(_STALE_TEXTS) or (not had_token and message.endswith(_CERT_USER_TEXTS))
 
 
-def wants_other_member(message: str) -> bool:
+def needs_failover(message: str) -> bool:
     """Return whether the request was not applied and another member may accept it."""
-    return message.endswith(_ELSEWHERE_TEXTS)
+    return message.endswith(_FAILOVER_TEXTS)
 
 
-def is_refusal(code: int, message: str) -> bool:
+def is_definite_failure(code: int, message: str) -> bool:
     """Return whether the status guarantees that the request was not applied."""
     if code == Code.RESOURCE_EXHAUSTED:
         return message.startswith(_NO_ROOM_FOR_REQUEST_TEXTS)
-    return code in _DEFINITE_CODES or wants_other_member(message) or wants_login(message)
+    return code in _DEFINITE_CODES or needs_failover(message) or needs_new_token(message)

@@ -106,7 +106,7 @@ class Condition:
         """
         if self.error is not None:
             raise self.error
-        self._forget_the_parents()
+        self._drop_inherited_waiters()
         if self._crowded and self._waiters:
             raise RuntimeError(self._crowded)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -135,12 +135,12 @@ class Condition:
 
     def notify_all(self) -> None:
         """Wake all current waiters."""
-        self._forget_the_parents()
+        self._drop_inherited_waiters()
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _forget_the_parents(self) -> None:
+    def _drop_inherited_waiters(self) -> None:
         """Drop waiters inherited across a fork; their tasks belong to the parent."""
         if self._process != os.getpid():
             self._process = os.getpid()

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvserver.proto import kv_pb2
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 
 logger = logging.getLogger("recipes._parts.filecache")
@@ -52,7 +52,7 @@ class FileCache:
         self._name = to_text(name)
         self._waiting: State | None = None
         self._task: asyncio.Task[None] | None = None
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Leave any write in progress to the parent process."""

@@ -23,7 +23,7 @@ from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
-from recipes.client.forking import keep, notice_fork, tell_after_fork
+from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
@@ -97,21 +97,21 @@ class Mirror(WatchSink):
         self._closed = False
         self._stale_since: float | None = None
         self._listed_at = 0.0
-        self._begun = False
-        self._untold: Iterable[bytes] = ()
+        self._started = False
+        self._unreported: Iterable[bytes] = ()
         self.state: State = {}
         self.revision = 0
         self.relists = 0
         self._resumes = resumes
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
         keep((self._subscription, self._relisting, self._rechecking))
         self._subscription = self._relisting = self._rechecking = None
-        if self._begun and not self._closed:
+        if self._started and not self._closed:
             self.on_interrupted()
-            self._untold = frozenset(self._untold)
+            self._unreported = frozenset(self._unreported)
             if self._resumes:
                 self._client._core.resume_in_child(self._resume)
 
@@ -133,13 +133,13 @@ class Mirror(WatchSink):
         self.wake()
         return now() - self._stale_since
 
-    def check_begun(self) -> None:
+    def check_started(self) -> None:
         """Reject reads before the first listing, because an unknown state is not an empty state.
 
         Raises:
             RuntimeError: the mirror has not started.
         """
-        if not self._begun:
+        if not self._started:
             what = to_text(self._key)
             raise RuntimeError(f"the view of {what!r} is not open: enter it as a context manager, or call open() first")
         self.wake()
@@ -163,15 +163,15 @@ class Mirror(WatchSink):
             if wait:
                 what = f"a cached state {cached.age_seconds:.0f} s old" if cached.state else "an empty state"
                 logger.warning("mirror of %r: %s; starting with %s", self._key, str(error) or "no response", what)
-            self._begun = True
+            self._started = True
             self._stale_since = now() - cached.age_seconds
             # The revision stays 0: the cluster may come back at an older revision than the cache.
             self.state = dict(cached.state)
             self.relist()
             self._on_change([Change(key, None, kv, 0) for key, kv in cached.state.items()])
         else:
-            self._begun = True
-            self.take_listing(state, revision, first=True)
+            self._started = True
+            self.apply_listing(state, revision, first=True)
 
     async def close(self) -> None:
         """Stop watching. The state remains readable."""
@@ -209,14 +209,14 @@ class Mirror(WatchSink):
             return False
         if revision < known:
             logger.warning("mirror of %r: the store went back to revision %d from %d", self._key, revision, known)
-        self.take_listing(state, revision)
+        self.apply_listing(state, revision)
         return True
 
     async def _list(self) -> tuple[State, int]:
         """Read all keys at a single revision."""
         return await list_range(self._client.rpc, self._key, self._end)
 
-    def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
+    def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         """Replace the state with a listing, report the diff and watch from its revision. Subclasses may extend this."""
         old = self.state
         changes = [Change(key, old[key], None, revision) for key in old if key not in state]
@@ -225,7 +225,7 @@ class Mirror(WatchSink):
             if before != new:  # compare whole records: revisions are meaningless if the store was replaced
                 changes.append(Change(key, before, new, revision))
         changes += self._interrupted(changes, state, revision)
-        self._untold = [change.key for change in changes]
+        self._unreported = [change.key for change in changes]
         self.state, self.revision = state, revision
         self._listed_at = now()
         if self._subscription is not None:
@@ -237,12 +237,12 @@ class Mirror(WatchSink):
         self._stale_since = None
         if changes or first:
             self._on_change(changes)
-        self._untold = ()
+        self._unreported = ()
 
     def _interrupted(self, changes: list[Change], state: State, revision: int) -> list[Change]:
         """Return the changes that were being reported during a fork; the listener may have applied only some."""
-        told = {change.key for change in changes}
-        return [Change(key, None, state.get(key), revision) for key in self._untold if key not in told]
+        reported = {change.key for change in changes}
+        return [Change(key, None, state.get(key), revision) for key in self._unreported if key not in reported]
 
     # WatchSink
 
@@ -279,7 +279,7 @@ class Mirror(WatchSink):
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         changes = []
-        self._untold = map(_key_of, events)
+        self._unreported = map(_key_of, events)
         state = self.state
         for event in events:
             kv = event.kv
@@ -292,7 +292,7 @@ class Mirror(WatchSink):
                 changes.append(Change(kv.key, old, kv, kv.mod_revision))
         self.revision = events[-1].kv.mod_revision
         self._on_change(changes)
-        self._untold = ()
+        self._unreported = ()
 
     def on_failed(self, error: ClientError) -> None:
         if self._closed:

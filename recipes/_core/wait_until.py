@@ -17,13 +17,13 @@ logger = logging.getLogger("recipes._parts.wait_until")
 
 T = TypeVar("T")
 
-LOOK_SECONDS = 10.0
+POLL_SECONDS = 10.0
 """Maximum interval between fallback reads while a watch is silent. This costs less than the lease keep-alives."""
 
 
 async def wait_until(
     client: Client,
-    look: Callable[[], Awaitable[tuple[T | None, bytes, int]]],
+    poll: Callable[[], Awaitable[tuple[T | None, bytes, int]]],
     *,
     puts: bool = False,
     deletes: bool = False,
@@ -47,12 +47,12 @@ async def wait_until(
     async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
         retry = Retry(logger, f"waiting, {what}", on=is_outage)
         while True:
-            found, key, revision = await retry.call(look)
+            found, key, revision = await retry.call(poll)
             retry.reset()
             if found is not None:
                 return found
             async with client.watch(key, start_revision=revision + 1, puts=puts, deletes=deletes) as events:
                 try:
-                    await events.next(LOOK_SECONDS * random.uniform(0.5, 1))
+                    await events.next(POLL_SECONDS * random.uniform(0.5, 1))
                 except (CompactedError, TimeoutError):
                     pass  # poll again in both cases

@@ -33,7 +33,7 @@ STOP_SECONDS_MAX = 2.0
 """How long process exit waits for cleanup."""
 
 
-class Ending(Protocol):
+class ExitHook(Protocol):
     """An object that must clean up before the process exits."""
 
     async def end(self) -> None:
@@ -102,9 +102,9 @@ class _LoopThread:
 
 _leases = _LoopThread("recipes-leases")
 _background = _LoopThread("recipes-background")
-_endings: WeakSet[Ending] = WeakSet()
-_process_ends = False
-_child_end_arranged = False
+_exit_hooks: WeakSet[ExitHook] = WeakSet()
+_exiting = False
+_child_hooks_installed = False
 _origin = Origin()
 
 
@@ -156,23 +156,23 @@ async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P
     return function(*args, **kwargs)
 
 
-def process_ends() -> bool:
+def is_process_exiting() -> bool:
     """Return whether the process is exiting, which stops the background loop."""
-    return _process_ends
+    return _exiting
 
 
-def end_with_process(thing: Ending) -> None:
+def close_at_exit(thing: ExitHook) -> None:
     """Register ``thing.end()`` to run at process exit. Keeps only a weak reference."""
-    _endings.add(thing)
-    _arrange_end_of_child()
+    _exit_hooks.add(thing)
+    _install_child_exit_hooks()
 
 
 def _after_fork() -> None:
-    global _child_end_arranged
-    _child_end_arranged = False
+    global _child_hooks_installed
+    _child_hooks_installed = False
     _leases.forget()
     _background.forget()
-    _endings.clear()
+    _exit_hooks.clear()
 
 
 after_fork_in_child(_after_fork)
@@ -194,14 +194,14 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-def _arrange_end_of_child() -> None:
+def _install_child_exit_hooks() -> None:
     """Install exit hooks for child processes that skip ``atexit``. Call this once the child runs its own code."""
-    global _child_end_arranged
+    global _child_hooks_installed
     processes, celery = sys.modules.get("multiprocessing.process"), sys.modules.get("celery.signals")
     is_child = _origin.is_parent or (processes is not None and processes.parent_process() is not None)
-    if _child_end_arranged or not is_child:
+    if _child_hooks_installed or not is_child:
         return
-    _child_end_arranged = True
+    _child_hooks_installed = True
     if processes is not None:
         from multiprocessing.util import Finalize
 
@@ -215,7 +215,7 @@ def _stop_with_celery(**_: object) -> None:
 
 
 async def _end_all() -> None:
-    things = list(_endings)
+    things = list(_exit_hooks)
     for outcome in await asyncio.gather(*(thing.end() for thing in things), return_exceptions=True):
         if isinstance(outcome, Exception):
             logger.warning("cleanup at process exit failed: %r", outcome)
@@ -223,10 +223,10 @@ async def _end_all() -> None:
 
 @atexit.register
 def _stop() -> None:
-    global _process_ends
-    if _process_ends:
+    global _exiting
+    if _exiting:
         return
-    _process_ends = True
+    _exiting = True
     if _leases.started is None or _leases.started[0].is_closed() or is_fork_unnoticed():
         return
     ending = asyncio.run_coroutine_threadsafe(_end_all(), _leases.started[0])

@@ -20,7 +20,7 @@ CUT_OFF = "the client was closed"
 """The cancellation message that stops cleanup tasks, including shielded ones."""
 
 
-class Unfinished:
+class BackgroundTasks:
     """Tasks that outlive the calls that started them."""
 
     __slots__ = ("_idle", "_tasks")

@@ -29,27 +29,27 @@ T = TypeVar("T")
 CLEANUP_SECONDS = 0.3
 """How long a cancelled call waits for its cleanup: one or two round trips to a healthy server."""
 
-hurried: ContextVar[bool] = ContextVar("recipes_hurried", default=False)
+deadline_expired: ContextVar[bool] = ContextVar("recipes_hurried", default=False)
 """Whether the caller's deadline has expired although its task is not cancelled; see :func:`past_deadline`."""
 
 
 @contextmanager
-def in_a_hurry(hurry: bool = True) -> Iterator[None]:
+def past_deadline(expired: bool = True) -> Iterator[None]:
     """Mark the caller's deadline as expired, so that :func:`closing` waits at most :data:`CLEANUP_SECONDS`.
 
     Not needed in a task that is being cancelled.
     """
-    token = hurried.set(hurry or hurried.get())
+    token = deadline_expired.set(expired or deadline_expired.get())
     try:
         yield
     finally:
-        hurried.reset(token)
+        deadline_expired.reset(token)
 
 
-def is_hurried() -> bool:
+def is_past_deadline() -> bool:
     """Return whether the caller was cancelled or its deadline has expired."""
     caller = asyncio.current_task()
-    return hurried.get() or (caller is not None and caller.cancelling() > 0)
+    return deadline_expired.get() or (caller is not None and caller.cancelling() > 0)
 
 
 async def opening(
@@ -70,12 +70,12 @@ async def opening(
     try:
         await asyncio.wait({task})
     except asyncio.CancelledError:
-        await _leave(client, _start(_take_back(task, undo), "recipes-undoing"))
+        await _leave(client, _start(_undo(task, undo), "recipes-undoing"))
         raise
     return task.result()
 
 
-async def _take_back(task: asyncio.Task[T], undo: Callable[[T], Coroutine[Any, Any, object]] | None) -> None:
+async def _undo(task: asyncio.Task[T], undo: Callable[[T], Coroutine[Any, Any, object]] | None) -> None:
     if not task.cancelling():
         task.cancel()
     while not task.done():
@@ -110,7 +110,7 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     if seconds is None:
         seconds = client._core.config.timeout_seconds
     try:
-        await asyncio.wait({task}, timeout=CLEANUP_SECONDS if is_hurried() else seconds)
+        await asyncio.wait({task}, timeout=CLEANUP_SECONDS if is_past_deadline() else seconds)
     except asyncio.CancelledError:
         await _leave(client, task)
         raise

@@ -29,18 +29,18 @@ from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryF
 from recipes._base.error_classification import (
     AUTH_DISABLED_TEXT,
     LEARNER_TEXT,
-    is_refusal,
-    wants_login,
-    wants_other_member,
+    is_definite_failure,
+    needs_failover,
+    needs_new_token,
 )
 from recipes._base.lifecycle import result_of
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.connection_pool import Pool
 from recipes.client.endpoints import Endpoint
-from recipes.client.forking import keep, notice_fork, once_forgotten, tell_after_fork
+from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
 from recipes.client.loop_shutdown import sweep_at_end
-from recipes.client.permission_errors import missing_right
+from recipes.client.permission_errors import missing_permission
 from recipes.client.retry import backoff_seconds
 from recipes.client.settings import ChannelConfig
 from recipes.errors import (
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 RETRY_SECONDS_MAX = 0.5
 """The maximum backoff between unavailable servers. An election takes a second or two."""
 
-HASTE_SECONDS_MIN = 1.0
+FAILOVER_TIMEOUT_SECONDS_MIN = 1.0
 """A call that times out with a shorter deadline than this does not count against its server."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
@@ -110,7 +110,7 @@ class Channel:
         self._in_background = False
         self._resuming: list[Callable[[], None]] = []
         self._begin()
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def _begin(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -120,13 +120,15 @@ class Channel:
         self._rounds_failed = 0
         self._last_failure = ""
         self._pool = Pool(self.config, self._rng, self._prepare)
-        self._health_check = ServerHealthCheck(self._elsewhere, lambda: self._metadata, self._leave, self._fell_silent)
+        self._health_check = ServerHealthCheck(
+            self._elsewhere, lambda: self._metadata, self._leave, self._on_unresponsive
+        )
         self._set_token(self.config.token)
 
     def after_fork(self) -> None:
         """Reset in a forked child; the connections belong to the parent."""
         if self._in_background:
-            once_forgotten(self._resume_in_background)
+            after_fork_hooks(self._resume_in_background)
         elif self._loop is not None:
             keep(asyncio.all_tasks(self._loop))  # collecting them would run their cleanup here
         self._pool.abandon()
@@ -198,7 +200,7 @@ class Channel:
         if timeout is None:
             timeout = self._timeout
         if connection is None or connection.closed or asyncio.get_running_loop() is not self._loop:
-            return await self._unary_slowly(path, message, timeout, read_only, local, None)
+            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
         metadata = self._local_metadata if local else self._metadata
         call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
         if read_only:
@@ -211,9 +213,9 @@ class Channel:
         await self._after_failure(connection, failed, metadata, timeout, read_only, (path, message))
         if call.deadline is not None:
             timeout = call.deadline - self._loop.time()
-        return await self._unary_slowly(path, message, timeout, read_only, local, failed)
+        return await self._unary_with_retries(path, message, timeout, read_only, local, failed)
 
-    async def _unary_slowly(
+    async def _unary_with_retries(
         self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
     ) -> bytes:
         """The slow path: connect, fail over and back off until the deadline."""
@@ -221,10 +223,10 @@ class Channel:
         attempt = 0
         while True:
             if failed is not None and attempt > 0:
-                pause = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
-                if time.monotonic() + pause >= deadline:
+                delay = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
+                if time.monotonic() + delay >= deadline:
                     raise self._error_of(failed, read_only)
-                await asyncio.sleep(pause)
+                await asyncio.sleep(delay)
             attempt += 1
             connection = await self.connection(deadline - time.monotonic())
             remaining = deadline - time.monotonic()
@@ -272,9 +274,9 @@ class Channel:
         Returns:
             Whether a retry may succeed.
         """
-        if error.code == Code.UNAUTHENTICATED or wants_login(error.message, had_token=self._token is not None):
-            return self.doubt_token()
-        if error.code != Code.UNAVAILABLE and not wants_other_member(error.message):
+        if error.code == Code.UNAUTHENTICATED or needs_new_token(error.message, had_token=self._token is not None):
+            return self.invalidate_token()
+        if error.code != Code.UNAVAILABLE and not needs_failover(error.message):
             return False
         if isinstance(stream.machine, GrpcConnection):
             self._leave(stream.machine, error.message)
@@ -283,7 +285,7 @@ class Channel:
             return False
         return True
 
-    async def ask_on_stream(self, path: bytes, message: bytes) -> bytes | None:
+    async def request_on_stream(self, path: bytes, message: bytes) -> bytes | None:
         """Send an idempotent request on a new stream and return the first response.
 
         The caller enforces the deadline.
@@ -324,25 +326,25 @@ class Channel:
         code, message = error.code, error.message
         if self.config.user is not None:
             sent = dict(metadata).get(b"token")
-            if wants_login(message, had_token=sent is not None):
+            if needs_new_token(message, had_token=sent is not None):
                 # The request was rejected before it had any effect. Another call may already have renewed the token.
                 if sent == self._token:
                     await self._renew_token(connection)
                 if sent != self._token or connection is not self._connection:
                     return
         if code == Code.DEADLINE_EXCEEDED:
-            if waited >= HASTE_SECONDS_MIN:
+            if waited >= FAILOVER_TIMEOUT_SECONDS_MIN:
                 if self._several:
                     self._leave(connection, message, silent=True)
                 else:
                     connection.probe()
             raise self._error_of(error, read_only)
-        refused = wants_other_member(message) and not self._is_lone_learner(message)
+        refused = needs_failover(message) and not self._is_lone_learner(message)
         if not (refused or not error.sent or (code == Code.UNAVAILABLE and read_only)):
             if code == Code.UNAVAILABLE:
                 self._leave(connection, message)
             if code == Code.PERMISSION_DENIED:
-                error.message = f"{message}: {missing_right(*request, self.config.user or '')}"
+                error.message = f"{message}: {missing_permission(*request, self.config.user or '')}"
             raise self._error_of(error, read_only)
         self._leave(connection, message)
 
@@ -351,9 +353,9 @@ class Channel:
 
     def _error_of(self, error: GrpcError, read_only: bool) -> ClientError:
         code, message = error.code, error.message
-        if wants_other_member(message) and not self._is_lone_learner(message):
+        if needs_failover(message) and not self._is_lone_learner(message):
             return UnavailableError(message)
-        if read_only or not error.sent or is_refusal(code, message):
+        if read_only or not error.sent or is_definite_failure(code, message):
             return client_error(code, message)
         return OutcomeUnknownError(code, f"{message} (the write was sent, and may or may not have happened)")
 
@@ -422,7 +424,7 @@ class Channel:
             self._health_check.stop()
         self._pool.leave(connection, silent=silent)
 
-    def _fell_silent(self, connection: GrpcConnection) -> None:
+    def _on_unresponsive(self, connection: GrpcConnection) -> None:
         self._leave(connection, "it is not responding", silent=True)
 
     def leave(self, reason: str) -> None:
@@ -496,7 +498,7 @@ class Channel:
         """
         request = rpc_pb2.AuthenticateRequest(name=self.config.user or "", password=self.config.password)
         try:
-            answer = await connection.unary(
+            response = await connection.unary(
                 _AUTHENTICATE,
                 request.SerializeToString(),
                 timeout_seconds=self.config.dial_timeout_seconds,
@@ -507,11 +509,11 @@ class Channel:
                 self._set_token(None)  # like etcd's client: send no token until one is required
                 return
             code = protocol_code(error.code, error.message)
-            passes = code == Code.RESOURCE_EXHAUSTED or wants_other_member(error.message)
-            if is_refusal(code, error.message) and not passes:
+            transient = code == Code.RESOURCE_EXHAUSTED or needs_failover(error.message)
+            if is_definite_failure(code, error.message) and not transient:
                 raise client_error(code, error.message) from None
             raise
-        self._set_token(rpc_pb2.AuthenticateResponse.FromString(answer).token.encode())
+        self._set_token(rpc_pb2.AuthenticateResponse.FromString(response).token.encode())
 
     def _set_token(self, token: bytes | None) -> None:
         self._token = token
@@ -519,7 +521,7 @@ class Channel:
         self._local_metadata: Metadata = () if token is None else ((b"token", token),)
         self._metadata: Metadata = _WITH_LEADER + self._local_metadata
 
-    def doubt_token(self) -> bool:
+    def invalidate_token(self) -> bool:
         """Reauthenticate before the next stream is opened. Return False if no user is configured."""
         self._token_refused = self.config.user is not None
         return self._token_refused

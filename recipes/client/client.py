@@ -448,7 +448,7 @@ class Client:
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)).SerializeToString()
         async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else in_seconds(timeout)):
-            answer = await self._channel.ask_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
+            answer = await self._channel.request_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
         response = rpc_pb2.LeaseKeepAliveResponse.FromString(answer or b"")
         if response.TTL <= 0:
             raise LeaseNotFoundError

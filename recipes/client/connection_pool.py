@@ -25,7 +25,7 @@ from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
 from recipes.client.settings import ChannelConfig, SocketFile
-from recipes.client.tls import offer_http2, why_refused
+from recipes.client.tls import explain_handshake_error, offer_http2
 from recipes.errors import UnavailableError
 
 logger = logging.getLogger("recipes.client.pool")
@@ -37,7 +37,7 @@ AVOID_SECONDS_MIN = 0.25
 AVOID_SECONDS_MAX = 30.0
 """Bounds of the exponential backoff during which a failed endpoint is the last choice."""
 
-FORGIVEN_SECONDS = 60.0
+FAILURE_RESET_SECONDS = 60.0
 """An endpoint's failure count is reset after this long without a failure."""
 
 SPARE_SECONDS = 30.0
@@ -68,7 +68,7 @@ class Server:
 
     def failed(self, now: float) -> None:
         """Record a failure and avoid the endpoint for a while. Concurrent failures count as one."""
-        if now - self.failed_at > FORGIVEN_SECONDS:
+        if now - self.failed_at > FAILURE_RESET_SECONDS:
             self.failures = 0
         self.failed_at = now
         if now < self.avoid_until:
@@ -142,8 +142,8 @@ class Pool:
                 if waiting:
                     server = waiting.popleft()
                     dialing[loop.create_task(self._open(server))] = server
-                patience = STAGGER_SECONDS if waiting else None
-                done, _ = await asyncio.wait(dialing, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+                stagger = STAGGER_SECONDS if waiting else None
+                done, _ = await asyncio.wait(dialing, timeout=stagger, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     server = dialing.pop(task)
                     error = task.exception()
@@ -270,7 +270,7 @@ async def _close_quietly(connection: GrpcConnection) -> None:
 
 def _reason(error: BaseException, endpoint: Endpoint) -> str:
     if isinstance(error.__cause__, ssl.SSLError):
-        return why_refused(error.__cause__, "Tls(ca=...), --cacert or ETCDCTL_CACERT")
+        return explain_handshake_error(error.__cause__, "Tls(ca=...), --cacert or ETCDCTL_CACERT")
     if isinstance(error, GrpcError):
         return error.message.removeprefix(f"connecting to {endpoint.host}:{endpoint.port}: ")
     if isinstance(error, TimeoutError):

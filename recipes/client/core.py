@@ -8,9 +8,9 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol
 
-from recipes.client.background_cleanup import Unfinished
+from recipes.client.background_cleanup import BackgroundTasks
 from recipes.client.channel import Channel
-from recipes.client.forking import keep, notice_fork, tell_after_fork
+from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.keepalive import KeepaliveHub, background_hub
 from recipes.client.lease_reuse import SpareLeases
 from recipes.client.rpc import Rpc
@@ -30,16 +30,16 @@ class Core:
         self.channel = Channel(config, rng=rng)
         self.rpc = Rpc(self.channel)
         self.watches = WatchHub(self.channel, rng=rng)
-        self.unfinished = Unfinished()
+        self.unfinished = BackgroundTasks()
         self._loop_keepalives: KeepaliveHub | None = None
         self._thread_keepalives: KeepaliveHub | None = None
         self._spare_leases: SpareLeases | None = None
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Reset in a forked child; the channel and the watch hub reset themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
-        self.unfinished = Unfinished()
+        self.unfinished = BackgroundTasks()
         self._loop_keepalives = self._thread_keepalives = self._spare_leases = None
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:

@@ -45,8 +45,8 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
         raise ValueError(f"no password for user {user!r}: set ETCDCTL_PASSWORD, or ETCDCTL_USER to name:password")
     files = [read(flag, str, "") or None for flag in ("cacert", "cert", "key")]
     tls: ssl.SSLContext | None = None
-    verify = not read("insecure-skip-tls-verify", _truth, False)
-    if any(files) or not read("insecure-transport", _truth, True) or not verify:
+    verify = not read("insecure-skip-tls-verify", _boolean, False)
+    if any(files) or not read("insecure-transport", _boolean, True) or not verify:
         tls = reloading_context(Tls(*files), verify=verify)
     return ChannelConfig.parse(
         read("endpoints", str, ENDPOINT),
@@ -69,7 +69,7 @@ def _seconds(text: str) -> float:
     return seconds
 
 
-def _truth(text: str) -> bool:
+def _boolean(text: str) -> bool:
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):
         raise ValueError("expected true or false")
     return text.lower() in ("1", "t", "true")

@@ -42,9 +42,9 @@ class Inheritable(Protocol):
 
 _forks = 0
 _pid = os.getpid()
-_telling: dict[int, threading.RLock] = {}  # one lock per process: the parent's may be held
-_told_pid = _pid
-_forgetting: list[Callable[[], None]] = []
+_hook_locks: dict[int, threading.RLock] = {}  # one lock per process: the parent's may be held
+_hooks_done_pid = _pid
+_module_hooks: list[Callable[[], None]] = []
 _registered: WeakSet[Inheritable] = WeakSet()
 _afterwards: list[Callable[[], None]] = []
 _kept: list[object] = []
@@ -83,7 +83,7 @@ class Origin:
             raise ForkedError(f"{what} was opened before the fork: open a new one in this process")
 
 
-def tell_after_fork(thing: Inheritable) -> None:
+def register_after_fork(thing: Inheritable) -> None:
     """Register ``thing.after_fork()`` to run in every forked child. Keeps only a weak reference."""
     notice_fork()
     _registered.add(thing)
@@ -91,10 +91,10 @@ def tell_after_fork(thing: Inheritable) -> None:
 
 def after_fork_in_child(forget: Callable[[], None]) -> None:
     """Register ``forget()`` to run in every forked child, before any object's hook. For module-level state."""
-    _forgetting.append(forget)
+    _module_hooks.append(forget)
 
 
-def once_forgotten(resume: Callable[[], None]) -> None:
+def after_fork_hooks(resume: Callable[[], None]) -> None:
     """Schedule ``resume()`` to run after all fork hooks. For use in ``after_fork()`` only."""
     _afterwards.append(resume)
 
@@ -121,26 +121,26 @@ def disown(transport: asyncio.BaseTransport | None) -> None:
 
 def is_fork_unnoticed() -> bool:
     """Return whether this is a forked child whose fork hooks have not run yet."""
-    return os.getpid() != _told_pid
+    return os.getpid() != _hooks_done_pid
 
 
 def notice_fork() -> None:
     """Run the fork hooks if the process has forked. Other threads wait until they finish."""
-    global _pid, _told_pid
+    global _pid, _hooks_done_pid
     pid = os.getpid()
-    if pid == _told_pid:
+    if pid == _hooks_done_pid:
         return
-    with _telling.setdefault(pid, threading.RLock()):
+    with _hook_locks.setdefault(pid, threading.RLock()):
         if pid != _pid:  # otherwise another thread has run the hooks, or this one is running them
             _pid = pid
             _in_child()
-            _told_pid = pid
+            _hooks_done_pid = pid
 
 
 def _hook() -> None:
     """Run the hooks unconditionally: in a new PID namespace the child may have the same PID as its parent."""
-    global _pid, _told_pid
-    _pid = _told_pid = 0
+    global _pid, _hooks_done_pid
+    _pid = _hooks_done_pid = 0
     notice_fork()
 
 
@@ -148,7 +148,7 @@ def _in_child() -> None:
     global _forks
     _forks += 1
     _afterwards.clear()
-    for forget in _forgetting:
+    for forget in _module_hooks:
         _run(forget)
     for thing in list(_registered):
         _run(thing.after_fork)

@@ -20,10 +20,10 @@ from recipes.errors import ClientError
 
 logger = logging.getLogger("recipes.client.healthcheck")
 
-LOOK_SECONDS = 1.0
+CHECK_SECONDS = 1.0
 """The interval between checks, which is also the ping timeout."""
 
-SECOND_READS_MAX = 128
+HEDGED_READS_MAX = 128
 """The maximum hedged reads per check, so that a cluster that is merely slow does not get double the load."""
 
 
@@ -53,7 +53,7 @@ class ServerHealthCheck:
         self._last_call = 0
         self._bytes_received = 0
         self._pinged = False
-        self._second_reads: set[asyncio.Task[None]] = set()
+        self._hedged_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
         """Monitor this connection instead of the previous one."""
@@ -62,7 +62,7 @@ class ServerHealthCheck:
         self._last_call = 0
         self._bytes_received = connection.bytes_received
         self._pinged = False
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+        self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
 
     def stop(self) -> None:
         """Stop monitoring."""
@@ -74,18 +74,18 @@ class ServerHealthCheck:
     async def close(self) -> None:
         """Stop monitoring and cancel pending hedged reads."""
         self.stop()
-        tasks = list(self._second_reads)
+        tasks = list(self._hedged_reads)
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         connection = self._connection
         if connection is None or connection.closed:
             self._timer = None
             return
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+        self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
         waiting = connection.unanswered(self._last_call)
         self._last_call = connection.last_call
         is_silent = connection.bytes_received == self._bytes_received
@@ -101,11 +101,11 @@ class ServerHealthCheck:
             self._pinged = connection.probe()
         reads = [call for call in waiting if call.request is not None]
         if reads:
-            task = asyncio.get_running_loop().create_task(self._read_elsewhere(connection, reads[:SECOND_READS_MAX]))
-            self._second_reads.add(task)
-            task.add_done_callback(self._second_reads.discard)
+            task = asyncio.get_running_loop().create_task(self._hedge(connection, reads[:HEDGED_READS_MAX]))
+            self._hedged_reads.add(task)
+            task.add_done_callback(self._hedged_reads.discard)
 
-    async def _read_elsewhere(self, slow: GrpcConnection, reads: Sequence[UnaryFuture]) -> None:
+    async def _hedge(self, slow: GrpcConnection, reads: Sequence[UnaryFuture]) -> None:
         try:
             other = await self._connect_elsewhere(slow)
         except (ClientError, GrpcError) as error:
@@ -118,10 +118,10 @@ class ServerHealthCheck:
                 continue
             read.request = None  # hedge each read only once
             second = other.unary(*request, timeout_seconds=deadline - now, metadata=self._metadata())
-            second.add_done_callback(_FirstAnswer(read, slow, self._leave))
+            second.add_done_callback(_HedgedRead(read, slow, self._leave))
 
 
-class _FirstAnswer:
+class _HedgedRead:
     """Completes a read with the hedged response if that arrives first."""
 
     __slots__ = ("_leave", "_read", "_slow")

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, ParamSpec
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.errors import GrpcError
-from recipes.client.background import end_with_process, lease_loop
+from recipes.client.background import close_at_exit, lease_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, backoff_seconds
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -56,7 +56,7 @@ _SHORT_TTL_SECONDS = 10  # from this TTL up, a proxy's renewals arrive in time w
 CLOSE_SECONDS_MAX = 1.0
 """How long closing waits for revocations in flight; the leases expire anyway."""
 
-_REFUSALS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
+_REJECTIONS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 
 _KEEPALIVE = b"/etcdserverpb.Lease/LeaseKeepAlive"
 _MEMBERS = b"/etcdserverpb.Cluster/MemberList"
@@ -179,7 +179,7 @@ class KeepaliveHub:
         clock = keeper.clock
         is_short = clock.ttl < _SHORT_TTL_SECONDS
         clock.grace = min(PROXY_GRACE_SECONDS, 0.4 * clock.ttl) if is_short and self._is_proxied else 0.0
-        if self._tell(keeper, clock.state(present)) is SessionState.LOST:
+        if self._report(keeper, clock.state(present)) is SessionState.LOST:
             return
         wake_at = clock.deadline if keeper.state is SessionState.SUSPENDED else clock.suspends_at
         if self._stream is not None:
@@ -207,7 +207,7 @@ class KeepaliveHub:
         for keeper in list(self._keepers.values()):
             self._tick(keeper)
 
-    def _tell(self, keeper: LeaseKeeper, state: SessionState, *, gone: bool = False) -> SessionState:
+    def _report(self, keeper: LeaseKeeper, state: SessionState, *, gone: bool = False) -> SessionState:
         if state is not keeper.state:
             keeper.state = state
             if state is SessionState.LOST:
@@ -239,8 +239,8 @@ class KeepaliveHub:
                         self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
                 except GrpcError as error:
                     logger.info("keepalive stream broke: %s", error.message)
-                    if not self._channel.stream_failed(stream, error) and error.code in _REFUSALS:
-                        self._pass_over_refused(error)
+                    if not self._channel.stream_failed(stream, error) and error.code in _REJECTIONS:
+                        self._defer_rejected(error)
                 finally:
                     self._stream = None
                     if self._detecting is not None:
@@ -254,7 +254,7 @@ class KeepaliveHub:
             if self._task is asyncio.current_task():
                 self._task = None
 
-    def _pass_over_refused(self, error: GrpcError) -> None:
+    def _defer_rejected(self, error: GrpcError) -> None:
         """Defer the lease whose renewal ended the stream to its next interval, or it would end every new stream too."""
         if waiting := [keeper for keeper in self._keepers.values() if keeper.unanswered]:
             refused = min(waiting, key=lambda keeper: keeper.unanswered[0])
@@ -275,12 +275,12 @@ class KeepaliveHub:
             return
         if response.TTL <= 0:
             keeper.clock.lose("the server says that the lease expired or was revoked")
-            self._tell(keeper, SessionState.LOST, gone=True)
+            self._report(keeper, SessionState.LOST, gone=True)
             return
         if not keeper.unanswered:
             return  # a stale response whose send time is unknown
         sent_at, present = keeper.unanswered.popleft(), now()
-        self._tell(keeper, keeper.clock.acknowledge(sent_at, response.TTL, present))
+        self._report(keeper, keeper.clock.acknowledge(sent_at, response.TTL, present))
         if present - sent_at > LATE_SECONDS:
             keeper.due_at = min(present + keeper.clock.ttl / 3 * PROXY_STEP, sent_at + keeper.clock.ttl / 2)
 
@@ -313,7 +313,7 @@ class KeepaliveHub:
 def background_hub(channel: Channel) -> KeepaliveHub:
     """Return a hub on the process's lease loop."""
     hub = KeepaliveHub(channel, lease_loop())
-    end_with_process(hub)
+    close_at_exit(hub)
     return hub
 
 

@@ -17,7 +17,7 @@ from typing import BinaryIO, Literal, TypeAlias
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes._base.error_classification import wants_login
+from recipes._base.error_classification import needs_new_token
 from recipes.client.channel import Channel
 from recipes.client.cluster import Member
 from recipes.client.rpc import Rpc
@@ -247,7 +247,7 @@ async def read_snapshot(rpc: Rpc) -> AsyncGenerator[bytes]:
                     yield part
             return
         except ClientError as error:  # servers check the token before the first chunk
-            if last_try or not (wants_login(error.message) and rpc._channel.doubt_token()):
+            if last_try or not (needs_new_token(error.message) and rpc._channel.invalidate_token()):
                 raise
 
 

@@ -14,10 +14,11 @@ Need = tuple[str, bytes, bytes]
 """``read`` or ``write``, and a range as in the protocol."""
 
 
-def missing_right(path: bytes, request: bytes, user: str) -> str:
+def missing_permission(path: bytes, request: bytes, user: str) -> str:
     """Describe the permission that a user lacks, and the command that grants it.
 
-    >>> missing_right(b"/etcdserverpb.KV/Put", pb.PutRequest(key=b"services/payments").SerializeToString(), "deploy")
+    >>> put = pb.PutRequest(key=b"services/payments")
+    >>> missing_permission(b"/etcdserverpb.KV/Put", put.SerializeToString(), "deploy")
     'user deploy may not write services/payments: kvctl role grant-permission <role> write services/payments'
 
     Args:

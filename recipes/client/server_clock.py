@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from kvserver.errors import TROUBLESHOOTING
 from recipes.client.endpoints import Endpoint
-from recipes.client.forking import tell_after_fork
+from recipes.client.forking import register_after_fork
 from recipes.client.http_date import DateReading, NoDateError, read_date
 from recipes.client.lease_clock import now
 from recipes.client.settings import ChannelConfig
@@ -32,24 +32,24 @@ logger = logging.getLogger("recipes.client.servertime")
 OWN_CLOCK_SECONDS_OFF_MAX = 2.0
 """The maximum skew from cluster time at which the local clock is still used."""
 
-ASKED_AGAIN_SECONDS = 600.0
+RESAMPLE_SECONDS = 600.0
 """The sampling interval. An unsynchronized clock drifts by tens of milliseconds in this time."""
 
-ASKED_AGAIN_AFTER_FAILURE_SECONDS = 30.0
+RESAMPLE_AFTER_FAILURE_SECONDS = 30.0
 
 CLOCK_WAS_SET_SECONDS = 1.0
 """A jump of the wall clock this large, relative to the monotonic clock, means it was set, and triggers a new sample."""
 
-ANSWER_SECONDS_MAX = 2.0
+SAMPLE_TIMEOUT_SECONDS = 2.0
 """The timeout for sampling the members' clocks."""
 
-LATECOMERS_SECONDS = 0.2
+STRAGGLER_SECONDS = 0.2
 """How long to wait for the remaining members once a majority has responded."""
 
 TICK_SECONDS_MAX = 1.2
 """How long to poll for a server's next second boundary. Needed only if the local clock is wrong."""
 
-TICK_LOOK_SECONDS = 0.1
+TICK_POLL_SECONDS = 0.1
 
 
 async def servers_now(client: Client) -> float:
@@ -83,20 +83,20 @@ class ServersClock:
         self._were_reached = False
         self._ahead: float | None = None  # offset from the monotonic clock; None before the first sample
         self._own_ahead = 0.0  # the local wall clock's offset at the last sample
-        self._ask_at = 0.0
-        self._asking = asyncio.Lock()
-        tell_after_fork(self)
+        self._sample_at = 0.0
+        self._sampling = asyncio.Lock()
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Keep the known offset in a forked child; a sample in progress belongs to the parent."""
-        self._asking = asyncio.Lock()
+        self._sampling = asyncio.Lock()
 
     async def time(self) -> float:
         """Return the cluster's time, sampling it first if the last sample is old."""
-        if self._should_ask():
-            async with self._asking:
-                if self._should_ask():  # another task may have sampled meanwhile
-                    await self._ask()
+        if self._should_sample():
+            async with self._sampling:
+                if self._should_sample():  # another task may have sampled meanwhile
+                    await self._sample()
         return self.estimate()
 
     @property
@@ -111,28 +111,28 @@ class ServersClock:
 
     async def servers_reached(self) -> None:
         """Record that the cluster responded to a request, and sample its time again if that is still unknown."""
-        async with self._asking:
+        async with self._sampling:
             if self.awaits_servers:
-                await self._ask()
+                await self._sample()
                 self._were_reached = True
 
     def estimate(self) -> float:
         """Return the current estimate of the cluster's time, without any I/O."""
-        own, steady = time.time(), now()
-        if self._ahead is None or abs(own - steady - self._ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
+        own, monotonic = time.time(), now()
+        if self._ahead is None or abs(own - monotonic - self._ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
             return own
-        return steady + self._ahead
+        return monotonic + self._ahead
 
-    def _should_ask(self) -> bool:
-        steady = now()
-        return steady >= self._ask_at or abs(time.time() - steady - self._own_ahead) > CLOCK_WAS_SET_SECONDS
+    def _should_sample(self) -> bool:
+        monotonic = now()
+        return monotonic >= self._sample_at or abs(time.time() - monotonic - self._own_ahead) > CLOCK_WAS_SET_SECONDS
 
-    async def _ask(self) -> None:
+    async def _sample(self) -> None:
         readings = await self._readings()
-        steady = now()
-        self._own_ahead = time.time() - steady
+        monotonic = now()
+        self._own_ahead = time.time() - monotonic
         if not readings:
-            self._ask_at = steady + ASKED_AGAIN_AFTER_FAILURE_SECONDS
+            self._sample_at = monotonic + RESAMPLE_AFTER_FAILURE_SECONDS
             return
         # With an even number of members, the local clock breaks the tie.
         votes: list[tuple[float, Endpoint | None]] = [
@@ -152,7 +152,7 @@ class ServersClock:
                 "ahead of" if self._own_ahead > self._ahead else "behind",
                 TROUBLESHOOTING,
             )
-        self._ask_at = now() + ASKED_AGAIN_SECONDS
+        self._sample_at = now() + RESAMPLE_SECONDS
 
     async def _readings(self) -> dict[Endpoint, DateReading]:
         """Sample all members concurrently, waiting only briefly for stragglers."""
@@ -162,7 +162,7 @@ class ServersClock:
         readings: dict[Endpoint, DateReading] = {}
         reasons = []
         waiting = set(tasks)
-        deadline = now() + ANSWER_SECONDS_MAX
+        deadline = now() + SAMPLE_TIMEOUT_SECONDS
         try:
             while waiting and (left := deadline - now()) > 0:
                 done, waiting = await asyncio.wait(waiting, timeout=left, return_when=asyncio.FIRST_COMPLETED)
@@ -172,7 +172,7 @@ class ServersClock:
                     except (OSError, NoDateError) as error:
                         reasons.append(f"{tasks[task]}: {error}")
                 if 2 * len(readings) > len(tasks):
-                    deadline = min(deadline, now() + LATECOMERS_SECONDS)
+                    deadline = min(deadline, now() + STRAGGLER_SECONDS)
         finally:
             for task in waiting:
                 task.cancel()
@@ -182,7 +182,7 @@ class ServersClock:
             self._warned = True
             logger.warning(
                 "no server reported its time (%s): cron schedules and delays use this machine's clock",
-                "; ".join(reasons) or f"no response in {ANSWER_SECONDS_MAX:g} s",
+                "; ".join(reasons) or f"no response in {SAMPLE_TIMEOUT_SECONDS:g} s",
             )
         return readings
 
@@ -191,8 +191,8 @@ class ServersClock:
         least, most = first.ahead_min, first.ahead_max
         try:
             async with asyncio.timeout(TICK_SECONDS_MAX):
-                while most - least > 2 * TICK_LOOK_SECONDS:
-                    await asyncio.sleep(TICK_LOOK_SECONDS)
+                while most - least > 2 * TICK_POLL_SECONDS:
+                    await asyncio.sleep(TICK_POLL_SECONDS)
                     reading = await read_date(self._config, endpoint)
                     least, most = max(least, reading.ahead_min), min(most, reading.ahead_max)
         except (OSError, NoDateError) as error:  # TimeoutError is an OSError

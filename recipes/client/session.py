@@ -25,11 +25,11 @@ from typing import Self
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import check_client, duration, whole_seconds
-from recipes._base.callables import check_function, tell
+from recipes._base.callables import call_listener, check_function
 from recipes._base.lifecycle import Openable, any_thread
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import tell_after_fork
+from recipes.client.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
 from recipes.client.lease_clock import LeaseClock, SessionState, now
@@ -152,7 +152,7 @@ class Session(Openable):
         self._told = SessionState.CONNECTED
         self._advice = "open a new one"  # recipes that own their session override this
         self._loop: asyncio.AbstractEventLoop | None = None
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Mark the session as lost in a forked child; the lease stays with the parent."""
@@ -348,7 +348,7 @@ class Session(Openable):
             unnamed_leases.discard(self._lease_id)
             self.lost.set()
         for listener in list(self._listeners):
-            tell(f"session {self._lease_id:x}: a listener", listener, state)
+            call_listener(f"session {self._lease_id:x}: a listener", listener, state)
 
     def __repr__(self) -> str:
         if self._clock is None:

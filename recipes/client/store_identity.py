@@ -107,14 +107,14 @@ class StoreIdentity:
             except ClientError as error:
                 if error.code == Code.OUT_OF_RANGE:  # a future revision
                     return True
-                _raise_if_passing(error)
+                _raise_if_transient(error)
             else:
                 return response.header.revision < self.revision or not _is_in(record, response)
         for key in islice(keys, KEYS_TRIED_MAX):
             try:
                 response = await self._read(rpc_pb2.RangeRequest(key=key, keys_only=True))
             except ClientError as error:
-                _raise_if_passing(error)
+                _raise_if_transient(error)
             else:
                 return response.header.revision < self.revision
         return False
@@ -130,11 +130,11 @@ class StoreIdentity:
         return False
 
     async def _read(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        answer = await self._channel.unary(_RANGE, request.SerializeToString(), read_only=True)
-        return rpc_pb2.RangeResponse.FromString(answer)
+        response = await self._channel.unary(_RANGE, request.SerializeToString(), read_only=True)
+        return rpc_pb2.RangeResponse.FromString(response)
 
 
-def _raise_if_passing(error: ClientError) -> None:
+def _raise_if_transient(error: ClientError) -> None:
     if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
         raise error
     logger.info("could not check whether the store was replaced: %s", error)

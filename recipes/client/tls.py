@@ -47,7 +47,7 @@ class Tls:
             if path is not None and not os.path.isfile(path):
                 raise ValueError(f"Tls({what}={str(path)!r}): there is no such file")
         try:
-            context = accept_what_go_accepts(ssl.create_default_context(cafile=self.ca))
+            context = verify_like_go(ssl.create_default_context(cafile=self.ca))
         except ssl.SSLError as error:
             raise ValueError(f"Tls(ca={str(self.ca)!r}): no certificates in PEM form ({error.reason})") from None
         if self.cert is not None:
@@ -139,7 +139,7 @@ def _stamp(path: str | PathLike[str]) -> tuple[int, int, int] | None:
     return status.st_ino, max(status.st_mtime_ns, status.st_ctime_ns), status.st_size
 
 
-def accept_what_go_accepts(context: ssl.SSLContext) -> ssl.SSLContext:
+def verify_like_go(context: ssl.SSLContext) -> ssl.SSLContext:
     """Make certificate verification match Go's on every Python version, and return the context.
 
     Python 3.13 rejects CAs without a key usage extension, which etcd's tools and many scripts have generated for years.
@@ -159,7 +159,7 @@ def offer_http2(context: ssl.SSLContext) -> ssl.SSLContext:
     return context
 
 
-def why_refused(error: ssl.SSLError, ca_setting: str) -> str:
+def explain_handshake_error(error: ssl.SSLError, ca_setting: str) -> str:
     """Explain why a TLS handshake failed, and how to fix it.
 
     Args:

@@ -326,10 +326,10 @@ class Txn:
                 failure=[operation.encode(namespace) for operation in self.otherwise],
             )
         except (AttributeError, TypeError):
-            self._find_stranger()
+            self._check_element_types()
             raise
 
-    def _find_stranger(self) -> None:
+    def _check_element_types(self) -> None:
         """Raise a descriptive TypeError if a branch contains an element of the wrong type."""
         operations = (Put, Get, Delete, Txn)
         for name, parts, kinds, example in (

@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.errors import GrpcError
-from recipes._base.error_classification import wants_login
-from recipes.client.forking import keep, notice_fork, tell_after_fork
+from recipes._base.error_classification import needs_new_token
+from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.retry import backoff_seconds
 from recipes.client.store_identity import StoreIdentity
 from recipes.errors import (
@@ -168,7 +168,7 @@ class WatchHub:
         self._rng = rng if rng is not None else random.Random()
         self._closed = False
         self._begin()
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def _begin(self) -> None:
         self._subscriptions: dict[Subscription, None] = {}
@@ -306,7 +306,7 @@ class WatchHub:
                     self._fail_all(error)
                     return
                 learning = asyncio.get_running_loop().create_task(self._learn_record(), name="recipes-watch")
-                mendable = False
+                retryable = False
                 try:
                     if self._was_interrupted:
                         await self._check_store()
@@ -319,14 +319,14 @@ class WatchHub:
                     failure = GrpcError(Code.UNAVAILABLE, "the server ended the watch stream")
                 except GrpcError as error:
                     failure = error
-                    mendable = self._channel.stream_failed(stream, error)
+                    retryable = self._channel.stream_failed(stream, error)
                 except (UnavailableError, DeadlineExceededError) as error:
                     failure = GrpcError(Code.UNAVAILABLE, f"could not check the store: {error.message}")
                 finally:
                     self._lost(stream)
                     learning.cancel()
                     await asyncio.wait({learning})
-                if failure.code in _FINAL and not mendable:
+                if failure.code in _FINAL and not retryable:
                     self._fail_all(client_error(failure.code, failure.message))
                     return
                 logger.info("watch stream broke: %s", failure.message)
@@ -467,15 +467,15 @@ class WatchHub:
             reason = response.cancel_reason or "the server cancelled the watch"
             denied = "permission denied" in reason
             # Older servers also report an expired token as "permission denied", so retry once.
-            if (wants_login(reason) or (denied and not subscription._refused)) and self._log_in_again():
+            if (needs_new_token(reason) or (denied and not subscription._refused)) and self._reauthenticate():
                 subscription._refused = denied
                 return
             error = ClientError(Code.PERMISSION_DENIED if denied else Code.CANCELLED, reason)
         self._fail(subscription, error)
 
-    def _log_in_again(self) -> bool:
+    def _reauthenticate(self) -> bool:
         """Move all watches to a stream with a fresh token; return whether that can be done."""
-        if self._stream is None or not self._channel.doubt_token():
+        if self._stream is None or not self._channel.invalidate_token():
             return False
         self._stream.cancel()
         return True

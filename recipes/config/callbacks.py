@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
-from recipes._base.callables import called_by, check_function, leave_running, perform
+from recipes._base.callables import called_by, check_function, perform, run_in_background
 from recipes.client.background import call_user_code
 from recipes.client.forking import keep
 from recipes.config.binding import Model
@@ -62,7 +62,7 @@ class Callbacks(Generic[Model]):
             return
         if called_by.get() is self:
             self._changed.set()
-            leave_running(task)
+            run_in_background(task)
         else:
             task.cancel()
             await asyncio.wait({task})

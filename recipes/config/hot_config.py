@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Generic, Literal
 
 from kvserver.errors import Code
-from recipes._base.callables import ask, check_function
+from recipes._base.callables import call_inline, check_function
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.types import Json
@@ -151,7 +151,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         Raises:
             TimeoutError: The condition was not met in time.
         """
-        await self._wait(lambda: ask(condition, self.current), timeout)
+        await self._wait(lambda: call_inline(condition, self.current), timeout)
         return self.current
 
     async def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:

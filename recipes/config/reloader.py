@@ -29,13 +29,13 @@ from typing import Generic, Literal, Self
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import duration
-from recipes._base.callables import tell
+from recipes._base.callables import call_listener
 from recipes._base.lifecycle import Condition, Openable
 from recipes._core.file_cache import FileCache, Snapshot, State
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
@@ -125,7 +125,7 @@ class Reloader(Openable, Generic[Model]):
         self._release = Mirror(
             client, staged, on_change=self._on_rollout_change, on_failed=self._on_mirror_failed, single=True
         )
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Resume in a forked child. The mirrors restart on their own; the parent's tasks are dropped."""
@@ -381,7 +381,7 @@ class Reloader(Openable, Generic[Model]):
         self.last_error = error
         logger.error("configuration rejected: %s; keeping the last good one", error)
         for callback in list(self._invalid_callbacks):
-            tell(f"configuration {self._key}: an on_invalid callback", callback, error)
+            call_listener(f"configuration {self._key}: an on_invalid callback", callback, error)
 
     async def _resync_loop(self) -> None:
         while True:

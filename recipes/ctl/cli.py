@@ -125,8 +125,8 @@ def _run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], env
         stdout.flush()
         if error.text is not None:
             _say(stderr, readable(f"Error: {error.text}\n", keep="\n\t"))
-        if invocation.missing_right and stderr.isatty():  # scripts must see only etcdctl's output
-            _say(stderr, f"{invocation.missing_right}\n")
+        if invocation.missing_permission and stderr.isatty():  # scripts must see only etcdctl's output
+            _say(stderr, f"{invocation.missing_permission}\n")
         elif error.code in (EXIT_ERROR, EXIT_BAD_CONNECTION) and stderr.isatty():
             from kvserver.errors import SEE_TROUBLESHOOTING
 

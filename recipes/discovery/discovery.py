@@ -15,13 +15,13 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Literal, Self
 
-from recipes._base.callables import ask, check_function, tell
+from recipes._base.callables import call_inline, call_listener, check_function
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable
 from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
-from recipes.client.forking import tell_after_fork
+from recipes.client.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery.load_balancing import Ejection, Outliers, RoundRobin, Strategy
 from recipes.errors import ClientError, NoInstanceError
@@ -104,7 +104,7 @@ class Discovery(Openable):
         self._listeners: list[Listener] = []
         self._condition = Condition()
         self._mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._failed)
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Reset the in-flight counts, which belong to the parent. The mirror resumes on its own."""
@@ -115,7 +115,7 @@ class Discovery(Openable):
     @property
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
-        self._mirror.check_begun()
+        self._mirror.check_started()
         return tuple(self._instances[key] for key in sorted(self._instances))
 
     @property
@@ -154,7 +154,7 @@ class Discovery(Openable):
             raise NoInstanceError(self._no_instance_message(wanted))
         if self._outliers is not None:
             candidates = self._outliers.keep(candidates)
-        return ask((strategy or self._strategy).pick, candidates, self._outstanding, key)
+        return call_inline((strategy or self._strategy).pick, candidates, self._outstanding, key)
 
     def _with_tags(self, tags: frozenset[str]) -> tuple[Instance, ...]:
         if tags not in self._tagged:
@@ -225,7 +225,7 @@ class Discovery(Openable):
         """
         holds = condition if condition is not None else _has_available
         await self._condition.wait_for(
-            lambda: ask(holds, self), timeout, lambda time: f"{self!r}: the condition was not met within {time}"
+            lambda: call_inline(holds, self), timeout, lambda time: f"{self!r}: the condition was not met within {time}"
         )
         return self
 
@@ -259,7 +259,7 @@ class Discovery(Openable):
             self._cache.save(self._mirror.state)
         for happened in events:
             for listener in list(self._listeners):
-                tell(f"service {self.service}: a listener", listener, happened)
+                call_listener(f"service {self.service}: a listener", listener, happened)
         self._condition.notify_all()
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:

@@ -24,7 +24,7 @@ from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
 from recipes._base.arguments import duration, in_seconds, number, whole_number
-from recipes._base.callables import ask, check_plain
+from recipes._base.callables import call_inline, check_plain
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import instance_failed
@@ -220,7 +220,7 @@ class Ejection:
         False
         """
         if self.is_failure is not None:
-            return ask(self.is_failure, error)
+            return call_inline(self.is_failure, error)
         if self.errors == _ERRORS:
             return instance_failed(error)
         return isinstance(error, self.errors)

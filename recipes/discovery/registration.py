@@ -36,7 +36,7 @@ from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin, keep, tell_after_fork
+from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
@@ -115,7 +115,7 @@ class Registration(Openable):
         self._condition = Condition()
         self.registrations = 0
         self._state = RegistrationState.NOT_OPEN
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def _key_of(self, instance: Instance) -> bytes:
         return to_bytes(self._format.prefix(instance.service) + instance.id)

@@ -17,7 +17,7 @@ from weakref import WeakSet
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
 from recipes._base.lifecycle import any_thread
 from recipes.client.client import Client
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
 from recipes.client.session import Session, check_ttl
 from recipes.client.types import KeyValue
@@ -31,8 +31,8 @@ from recipes.errors import (
 )
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.contender import Contender
-from recipes.locks.lock_loss import Body, HeldObject, OnLost, check_on_lost
-from recipes.locks.owner import current_caller, may_come_back
+from recipes.locks.lock_loss import HeldObject, LossScope, OnLost, check_on_lost
+from recipes.locks.owner import current_caller, is_running
 
 OWNERS_MAX = 3
 """The maximum number of holders listed in an error message."""
@@ -104,9 +104,9 @@ class Acquirable(Generic[H]):
         self._acquiring = 0
         self._inherited = False  # whether the parent process held it at the fork
         self._holdings: list[Holding[H]] = []
-        self._bodies: list[tuple[Holding[H], Body | None]] = []
-        self._empty_handed: WeakSet[object] = WeakSet()  # callers that hold nothing must not release for others
-        tell_after_fork(self)
+        self._bodies: list[tuple[Holding[H], LossScope | None]] = []
+        self._non_holders: WeakSet[object] = WeakSet()  # callers that hold nothing must not release for others
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Reset in a forked child; existing holdings belong to the parent."""
@@ -250,7 +250,7 @@ class Acquirable(Generic[H]):
         if not self._SHAREABLE and (self._acquiring or self._holdings):
             raise RuntimeError(f"{in_use}: create one object per participant")
         self._acquiring += 1
-        self._empty_handed.add(who)
+        self._non_holders.add(who)
         return None
 
     async def _acquire(self, who: object, acquisition: Acquisition, timeout: float | None) -> H | None:
@@ -267,7 +267,7 @@ class Acquirable(Generic[H]):
             await acquisition.abandon()
             raise
         self._holdings.append(Holding(held, acquisition, who))
-        self._empty_handed.discard(who)
+        self._non_holders.discard(who)
         return held
 
     async def release(self) -> bool:
@@ -289,7 +289,7 @@ class Acquirable(Generic[H]):
             if self._inherited:  # lost with the fork
                 return False
             raise NotHeldError(f"{self._what} is not held by this object")
-        if holding.caller is not who and who in self._empty_handed and may_come_back(holding.caller):
+        if holding.caller is not who and who in self._non_holders and is_running(holding.caller):
             raise NotHeldError(f"{self._what} is held by another task or thread, which must release it")
         return await self._release(holding)
 
@@ -299,7 +299,7 @@ class Acquirable(Generic[H]):
         if holding.depth:
             return not held.lost.is_set()
         self._holdings.remove(holding)
-        self._empty_handed.add(holding.caller)
+        self._non_holders.add(holding.caller)
         had_it = not held.lost.is_set()
         held._dismiss()
         try:
@@ -313,7 +313,7 @@ class Acquirable(Generic[H]):
         holding = self._holdings[-1]
         if holding.held is not held:  # reentrant acquire
             holding = next(holding for holding in self._holdings if holding.held is held)
-        self._bodies.append((holding, Body(held) if self._on_lost == "cancel" else None))
+        self._bodies.append((holding, LossScope(held) if self._on_lost == "cancel" else None))
         return held
 
     async def __aexit__(

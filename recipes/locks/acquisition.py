@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from recipes.client.cancellation import CLEANUP_SECONDS, closing, in_a_hurry, is_hurried
+from recipes.client.cancellation import CLEANUP_SECONDS, closing, is_past_deadline, past_deadline
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import SessionState, now
@@ -78,7 +78,7 @@ class Acquisition:
                 if self.behind is not None:
                     raise
                 logger.info("spare lease is unusable, requesting a new one: %s", error)
-            with in_a_hurry():
+            with past_deadline():
                 await self.abandon()
             self._own = OwnSession(self._client, self.session.ttl)
             self.session, self.places = self._own.session, []
@@ -110,7 +110,7 @@ class Acquisition:
         self.was_overdue = self.session.state is not SessionState.CONNECTED
         for place in self.places:
             place.stop_following()
-        with in_a_hurry(self.behind is None and now() + ATTEMPT_SECONDS_MIN >= self._until):
+        with past_deadline(self.behind is None and now() + ATTEMPT_SECONDS_MIN >= self._until):
             await closing(self._client, self._abandon(self.places) if self._own is None else self.session.close())
 
     @staticmethod
@@ -128,17 +128,17 @@ class Acquisition:
             place.stop_following()
         until = now() + self._client._core.config.timeout_seconds
         try:
-            if not is_hurried() and await self._leave_at_once(until) and (self._own is None or self._own.pass_on()):
+            if not is_past_deadline() and await self._try_leave(until) and (self._own is None or self._own.pass_on()):
                 return True
         except asyncio.CancelledError:
-            with in_a_hurry():
+            with past_deadline():
                 await closing(self._client, self.leave())
             raise
         return await closing(self._client, self.leave(), seconds=until - now())
 
-    async def _leave_at_once(self, until: float) -> bool:
+    async def _try_leave(self, until: float) -> bool:
         for place in reversed(self.places):
-            if not await place.leave_at_once(until - now()):
+            if not await place.try_leave(until - now()):
                 return False
         return True
 

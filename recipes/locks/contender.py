@@ -35,7 +35,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of
 from recipes._core.leased_key import LeasedKey, WakeSink
-from recipes._core.wait_until import LOOK_SECONDS
+from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import SessionState, now
@@ -56,7 +56,7 @@ from recipes.errors import (
 from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
-from recipes.locks.wait_rules import UNKNOWN, Before, Exclusive, Obstacle, newest
+from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, newest
 
 T = TypeVar("T")
 
@@ -98,8 +98,8 @@ class Contender(LeasedKey):
         super().__init__(client, self._prefix, session, value)
         self._is_mutex = turn is None
         self._turn = Exclusive(self._prefix) if turn is None else turn
-        self._obstacle: Obstacle | None = None
-        self._obstacle_revision = 0
+        self._blocker: Blocker | None = None
+        self._blocker_revision = 0
         self._saw_data = False
         self._unknown = 0  # join attempts whose response was lost and that may still be applied
         self._entering = False  # whether the key may exist
@@ -140,10 +140,10 @@ class Contender(LeasedKey):
         """
         self._begin_entering()
         holds = await self._write(self._enter(seconds))
-        self._follow(self._obstacle_revision)
+        self._follow(self._blocker_revision)
         return holds
 
-    def _add_first_look(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
+    def _add_initial_reads(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
         """Add a new contender's initial reads to a txn. Hot: copying a message is several times faster than building
         it.
 
@@ -165,15 +165,15 @@ class Contender(LeasedKey):
                 read.CopyFrom(_NEWEST)
             read.key, read.range_end = start, end
 
-    def _first_obstacle(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Obstacle | None:
+    def _initial_blocker(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Blocker | None:
         """Return the blocker, given the responses to :meth:`_add_initial_reads`."""
         turn = self._turn
         if crowded or turn.stride:
-            obstacle = turn.behind(responses[0].response_range.count)
-            return obstacle if obstacle is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
+            blocker = turn.behind(responses[0].response_range.count)
+            return blocker if blocker is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
         cut = len(self._client.namespace)
         before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
-        return UNKNOWN if _has_data(before) else turn.obstacle(before, self.token)
+        return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
 
     async def _enter(self, seconds: float | None) -> bool:
         attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds)
@@ -182,7 +182,7 @@ class Contender(LeasedKey):
         request = self._if_unchanged()
         for term in turn.terms:
             request.compare.append(term.encode(namespace))
-        self._add_first_look(request.success.add, crowded=crowded)
+        self._add_initial_reads(request.success.add, crowded=crowded)
         self._with_put(request)
         while True:
             self._session.check()
@@ -208,13 +208,13 @@ class Contender(LeasedKey):
                     raise
                 await attempts.backoff(error)
         if result.succeeded:
-            self.token = self._obstacle_revision = result.header.revision
-            self._obstacle = self._first_obstacle(result.responses[:-1], crowded=crowded)
-            return self._obstacle is None
+            self.token = self._blocker_revision = result.header.revision
+            self._blocker = self._initial_blocker(result.responses[:-1], crowded=crowded)
+            return self._blocker is None
         # An earlier attempt whose response was lost created the key; others may already be queued behind it.
         self._unknown -= 1
         self.token = result.responses[0].response_range.kvs[0].create_revision
-        self._obstacle, self._obstacle_revision = await self._look()
+        self._blocker, self._blocker_revision = await self._poll()
         return False
 
     async def enter_if_free(self) -> bool:
@@ -235,12 +235,12 @@ class Contender(LeasedKey):
             self._session.check()
             try:
                 # No contender has joined since the revision at which it was free; on the first pass, none exists.
-                nobody = [
+                uncontended = [
                     CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
                     for prefix in turn.rivals
                 ]
-                request = self._with_put(Txn([*nobody, *turn.terms]).message(self._client.namespace))
-                self._add_first_look(request.failure.add, crowded=False)
+                request = self._with_put(Txn([*uncontended, *turn.terms]).message(self._client.namespace))
+                self._add_initial_reads(request.failure.add, crowded=False)
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
@@ -256,10 +256,10 @@ class Contender(LeasedKey):
                 self.token = result.header.revision
                 return True
             self._entering = False
-            obstacle = self._first_obstacle(result.responses, crowded=False)
-            if obstacle is UNKNOWN:
-                obstacle = turn.behind(len(await leased_keys(self._client, *turn.rivals, timeout=attempts.timeout)))
-            if obstacle is not None:
+            blocker = self._initial_blocker(result.responses, crowded=False)
+            if blocker is UNKNOWN:
+                blocker = turn.behind(len(await leased_keys(self._client, *turn.rivals, timeout=attempts.timeout)))
+            if blocker is not None:
                 return False
             self._entering = True
             revision = result.header.revision
@@ -274,43 +274,43 @@ class Contender(LeasedKey):
         """
         self._session._listeners.append(self._session_changed)
         try:
-            with waiting_in(self._client, self._prefix, LOOK_SECONDS) as countdown:
+            with waiting_in(self._client, self._prefix, POLL_SECONDS) as countdown:
                 counted = await self._wait(countdown)
             if self._turn.announces:
-                self._obstacle_revision = await self._announce()
+                self._blocker_revision = await self._announce()
             elif counted:
-                self._obstacle_revision = await self.confirm()
+                self._blocker_revision = await self.confirm()
                 if self.deleted or self._session.state is SessionState.LOST:
                     raise self._lost("its key was deleted while it waited")
-            self._follow(self._obstacle_revision)
+            self._follow(self._blocker_revision)
         finally:
             self._session.remove_listener(self._session_changed)
 
     async def _wait(self, countdown: Countdown) -> bool:
         """Wait for the turn. Return True if counting detected it, so that no read has confirmed that the key exists."""
         stride = self._turn.stride
-        if countdown.has_data and self._obstacle is not None and self._obstacle.departures:
-            self._obstacle = UNKNOWN
-        while (obstacle := self._obstacle) is not None:
-            counts = obstacle.departures > 0 and (not stride or countdown.pays(obstacle.departures, stride))
+        if countdown.has_data and self._blocker is not None and self._blocker.departures:
+            self._blocker = UNKNOWN
+        while (blocker := self._blocker) is not None:
+            counts = blocker.departures > 0 and (not stride or countdown.is_worthwhile(blocker.departures, stride))
             if counts:
-                if await self._count(countdown, obstacle.departures):
+                if await self._count(countdown, blocker.departures):
                     return True
-            elif (watched := await self._landmark() if obstacle.departures else obstacle) is not UNKNOWN:
-                self._follow(self._obstacle_revision)
-                await self._until_gone(watched, self._obstacle_revision)
-            self._obstacle, self._obstacle_revision = await self._look()
+            elif (watched := await self._stride_predecessor() if blocker.departures else blocker) is not UNKNOWN:
+                self._follow(self._blocker_revision)
+                await self._until_gone(watched, self._blocker_revision)
+            self._blocker, self._blocker_revision = await self._poll()
             if self._saw_data:
                 countdown.saw_data()
-            if counts and self._obstacle is None:
-                countdown.doubt()
+            if counts and self._blocker is None:
+                countdown.invalidate()
         return False
 
     async def _count(self, countdown: Countdown, departures: int) -> bool:
         """Return True once ``departures`` predecessors have left, or False if the queue must be read again."""
         self._unfollow()  # the countdown also sees this key's deletion
-        waiter = Waiter(self.token, departures, self._obstacle_revision, self._woken)
-        self._expect_waking()
+        waiter = Waiter(self.token, departures, self._blocker_revision, self._woken)
+        self._prepare_wakeup()
         countdown.add(waiter)
         try:
             await self._sleep()
@@ -318,20 +318,20 @@ class Contender(LeasedKey):
             countdown.remove(waiter)
         return waiter.departures <= 0
 
-    async def _landmark(self) -> Obstacle:
+    async def _stride_predecessor(self) -> Blocker:
         """Return the waiter that was one stride ahead of this one when it joined, or ``UNKNOWN``."""
         namespace = self._client.namespace
         read = replace(newest(self._prefix, 0, self._turn.stride), revision=self.token - 1)
         try:
-            answer = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
+            response = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
         except ClientError as error:  # usually a compaction; the next poll raises a persistent failure
             logger.info("%s: %s; reading the queue", self.key, error)
             return UNKNOWN
-        if not answer.kvs or not all(kv.lease for kv in answer.kvs):
+        if not response.kvs or not all(kv.lease for kv in response.kvs):
             return UNKNOWN
-        return Obstacle(answer.kvs[-1].key[len(namespace) :], puts=True)
+        return Blocker(response.kvs[-1].key[len(namespace) :], puts=True)
 
-    async def _look(self) -> tuple[Obstacle | None, int]:
+    async def _poll(self) -> tuple[Blocker | None, int]:
         """Return the blocker and the revision of the read, which also proves that this key exists."""
         attempts = Attempts(self._session, self.key, on=is_outage)
         turn = self._turn
@@ -339,21 +339,21 @@ class Contender(LeasedKey):
             try:
                 before, revision = await self._read(turn.before(self.token - 1), attempts.timeout)
                 if turn.reads_queue and _has_data(before):
-                    return await self._look_past_data(attempts), revision
-                return turn.obstacle(before, self.token), revision
+                    return await self._poll_past_data(attempts), revision
+                return turn.blocker(before, self.token), revision
             except ClientError as error:
                 await attempts.after(error)
 
-    async def _look_past_data(self, attempts: Attempts) -> Obstacle | None:
+    async def _poll_past_data(self, attempts: Attempts) -> Blocker | None:
         """Return the blocker, skipping data keys. This takes several reads, so the result has no single revision."""
         self._saw_data = True
         queue = await leased_keys(self._client, *self._turn.rivals, timeout=attempts.timeout)
         before = [item for item in reversed(queue) if item.create_revision < self.token]
-        obstacle = self._turn.obstacle([before], self.token)
-        if obstacle is None:
+        blocker = self._turn.blocker([before], self.token)
+        if blocker is None:
             await self._read([], attempts.timeout)
             return None
-        return replace(obstacle, departures=0)  # counting could see a deletion twice: poll after each one
+        return replace(blocker, departures=0)  # counting could see a deletion twice: poll after each one
 
     async def _read(self, reads: Sequence[Get], timeout: float) -> tuple[Before, int]:
         """Return the results of some reads and their revision, at which this contender's key exists."""
@@ -380,25 +380,25 @@ class Contender(LeasedKey):
                 raise self._lost("its key was deleted while it waited")
             return result.header.revision
 
-    async def _until_gone(self, obstacle: Obstacle, revision: int) -> None:
-        self._expect_waking()
-        key = self._client.namespace + obstacle.key
-        end = obstacle.range_end and self._client.namespace + obstacle.range_end
-        spec = WatchSpec(key, end, puts=obstacle.puts)
+    async def _until_gone(self, blocker: Blocker, revision: int) -> None:
+        self._prepare_wakeup()
+        key = self._client.namespace + blocker.key
+        end = blocker.range_end and self._client.namespace + blocker.range_end
+        spec = WatchSpec(key, end, puts=blocker.puts)
         subscription = self._client._core.watches.add(spec, WakeSink(self._woken), start_revision=revision + 1)
-        look = asyncio.get_running_loop().call_later(LOOK_SECONDS * random.uniform(0.5, 1), self._woken, None)
+        poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._woken, None)
         try:
             await self._sleep()
         finally:
-            look.cancel()
+            poll.cancel()
             subscription.close()
 
-    def _expect_waking(self) -> None:
+    def _prepare_wakeup(self) -> None:
         self._wake = asyncio.get_running_loop().create_future()
         self._wake_error = None
 
     async def _sleep(self) -> None:
-        """Return once :meth:`_woken` was called since :meth:`_expect_waking`."""
+        """Return once :meth:`_woken` was called since :meth:`_prepare_wakeup`."""
         assert self._wake is not None
         if not self.deleted and self._session.state is not SessionState.LOST:
             await self._wake
@@ -452,7 +452,7 @@ class Contender(LeasedKey):
         elif self._entering:
             await shielded(self._leave())
 
-    async def leave_at_once(self, seconds: float) -> bool:
+    async def try_leave(self, seconds: float) -> bool:
         """Make one attempt to leave. Return whether the key existed and is permanently gone.
 
         After False or a cancellation, the caller must call :meth:`leave`.
@@ -504,7 +504,7 @@ class Contender(LeasedKey):
         self._session.add_listener(self._session_changed)
         try:
             while self._unknown and now() < until and self._session.state is not SessionState.LOST:
-                await self._until_gone(Obstacle(self.key, puts=True), revision)
+                await self._until_gone(Blocker(self.key, puts=True), revision)
                 try:
                     result = await self._client.txn(when=[CreateRevision(self.key) > 0], then=[Delete(self.key)])
                 except ClientError as error:

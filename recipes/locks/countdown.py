@@ -76,20 +76,20 @@ class Countdown(WatchSink):
         has_data: Whether a waiter has seen a key without a lease in the queue.
     """
 
-    def __init__(self, watches: WatchHub, prefix: bytes, look_seconds: float) -> None:
+    def __init__(self, watches: WatchHub, prefix: bytes, poll_seconds: float) -> None:
         self.waiting = 0
         self.has_data = False
         self._was_crowded = False
         self._watches = watches
         self._prefix = prefix
-        self._look_seconds = look_seconds
+        self._poll_seconds = poll_seconds
         self._waiters: dict[int, Waiter] = {}
         self._subscription: Subscription | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._recent: deque[tuple[int, int]] = deque()
         self._recent_after = 0  # every deletion after this revision is remembered, or yet to come
 
-    def pays(self, departures: int, stride: int) -> bool:
+    def is_worthwhile(self, departures: int, stride: int) -> bool:
         """Return whether counting is worthwhile: usually, if it costs at most ``stride`` events per waiter."""
         return self.waiting >= CROWD or departures <= stride * self.waiting
 
@@ -112,7 +112,7 @@ class Countdown(WatchSink):
         if not self._waiters:
             self._stop()
 
-    def doubt(self, error: ClientError | None = None) -> None:
+    def invalidate(self, error: ClientError | None = None) -> None:
         """Make all waiters reread the queue, because a deletion may have been missed."""
         self._stop()
         waiters, self._waiters = self._waiters, {}
@@ -123,16 +123,16 @@ class Countdown(WatchSink):
         """Stop all counting: the counts may include data."""
         if not self.has_data:
             self.has_data = True
-            self.doubt()
+            self.invalidate()
 
     def on_failed(self, error: ClientError) -> None:
-        self.doubt(error)
+        self.invalidate(error)
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         deletions = [(event.kv.mod_revision, event.prev_kv.create_revision) for event in events]
         tokens = sorted(created for _, created in deletions)
         if not tokens[0]:  # the previous value was compacted
-            self.doubt()
+            self.invalidate()
             return
         self._recent += deletions
         while len(self._recent) > RECENT_MAX:
@@ -168,7 +168,7 @@ class Countdown(WatchSink):
         if state == before:
             first.wake(None)
         # Waiters that join a crowded queue do not check for data keys, so the first stall is examined early.
-        seconds = self._look_seconds / (40 if self._was_crowded and state != before else 2)
+        seconds = self._poll_seconds / (40 if self._was_crowded and state != before else 2)
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_progress, state)
 
 
@@ -183,12 +183,12 @@ def is_crowded(client: Client, prefix: bytes) -> bool:
 
 
 @contextmanager
-def waiting_in(client: Client, prefix: bytes, look_seconds: float) -> Iterator[Countdown]:
+def waiting_in(client: Client, prefix: bytes, poll_seconds: float) -> Iterator[Countdown]:
     """Register as one of a client's waiters in a queue for the duration of the block."""
     where = (client._core.watches, client.namespace + prefix)
     countdown = _countdowns.get(where)
     if countdown is None:
-        countdown = _countdowns[where] = Countdown(*where, look_seconds)
+        countdown = _countdowns[where] = Countdown(*where, poll_seconds)
     countdown.waiting += 1
     try:
         yield countdown

@@ -240,7 +240,7 @@ class _Observer:
         self._first: kv_pb2.KeyValue | None = None  # also None when it must be recomputed
         self._queue: deque[Leader | None] = deque()
         self._last: Leader | None = None
-        self._told = False
+        self._reported = False
         self._condition = Condition()
         self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._condition.end)
 
@@ -248,7 +248,7 @@ class _Observer:
         revision = 0
         for change in changes:
             if revision and change.revision != revision:
-                self._look()
+                self._update_leader()
             revision = change.revision
             if (first := self._first) is not None and (
                 change.key == first.key or (change.new is not None and _created(change.new) < _created(first))
@@ -258,16 +258,16 @@ class _Observer:
                 self._candidates.pop(change.key, None)
             else:
                 self._candidates[change.key] = change.new
-        self._look()
+        self._update_leader()
 
-    def _look(self) -> None:
+    def _update_leader(self) -> None:
         if self._first is None:
             self._first = min(self._candidates.values(), key=_created, default=None)
         first = self._first
         leader = None if first is None else Leader(KeyValue(first, self._cut))
-        if self._told and leader == self._last:
+        if self._reported and leader == self._last:
             return
-        self._told, self._last = True, leader
+        self._reported, self._last = True, leader
         self._queue.append(leader)
         self._condition.notify_all()
 

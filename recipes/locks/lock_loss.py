@@ -45,7 +45,7 @@ class HeldObject(Protocol):
     def _dismiss(self) -> None: ...
 
 
-class Body:
+class LossScope:
     """A cancel scope that cancels the ``with`` body when a held resource is lost, and raises an error instead.
 
     Like ``asyncio.timeout``, it uncancels the task on exit, so the cancellation does not escape the body.

@@ -57,7 +57,7 @@ def _in_wait_for(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
     return None
 
 
-def may_come_back(who: object) -> bool:
+def is_running(who: object) -> bool:
     """Return whether a caller is still running and could release. A task that only acquires has finished by then."""
     if isinstance(who, threading.Thread):
         return who.is_alive()

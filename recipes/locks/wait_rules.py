@@ -33,7 +33,7 @@ STRIDE_MAX = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Obstacle:
+class Blocker:
     """What a contender waits for.
 
     Attributes:
@@ -49,7 +49,7 @@ class Obstacle:
     departures: int = 0
 
 
-UNKNOWN = Obstacle(b"")
+UNKNOWN = Blocker(b"")
 """Data keys are mixed with the contenders, so finding the blocker takes another read."""
 
 
@@ -80,7 +80,7 @@ class Exclusive:
         """Return the reads that find predecessors: keys created up to ``revision``, or all keys if it is 0."""
         return [newest(prefix, revision, 1) for prefix in self.rivals]
 
-    def obstacle(self, before: Before, token: int) -> Obstacle | None:
+    def blocker(self, before: Before, token: int) -> Blocker | None:
         """Return what to wait for, None when it is the contender's turn.
 
         Args:
@@ -88,19 +88,19 @@ class Exclusive:
             token: The create revision of the contender's key; 0 when it has not joined.
         """
         nearest = max((item for found in before for item in found), key=_created, default=None)
-        return None if nearest is None else Obstacle(nearest.raw_key)
+        return None if nearest is None else Blocker(nearest.raw_key)
 
-    def behind(self, count: int) -> Obstacle | None:
+    def behind(self, count: int) -> Blocker | None:
         """Return the blocker behind ``count`` predecessors, for a queue in which only their number matters."""
         if count < self.places:
             return None
-        return Obstacle(self.rivals[0], prefix_end(self.rivals[0]), departures=count - self.places + 1)
+        return Blocker(self.rivals[0], prefix_end(self.rivals[0]), departures=count - self.places + 1)
 
     async def settle(self, client: Client, timeout: float) -> None:
         """Establish ``terms``, or raise if other clients use different ones."""
 
 
-class Agreed(Exclusive):
+class SizedRule(Exclusive):
     """A wait rule that depends on a size on which all clients must agree.
 
     Args:
@@ -123,7 +123,7 @@ class Agreed(Exclusive):
             pass  # the next attempt to join shows whether it was stored
 
 
-class Permits(Agreed):
+class Permits(SizedRule):
     """Holds when fewer than ``size`` contenders precede it."""
 
     announces = True
@@ -136,14 +136,14 @@ class Permits(Agreed):
     def before(self, revision: int = 0) -> list[Get]:
         return [newest(self.rivals[0], revision, self._size + self.stride)]
 
-    def obstacle(self, before: Before, token: int) -> Obstacle | None:
+    def blocker(self, before: Before, token: int) -> Blocker | None:
         (found,) = before
         if len(found) < self._size + self.stride:
             return self.behind(len(found))
-        return Obstacle(found[self.stride - 1].raw_key, puts=True)
+        return Blocker(found[self.stride - 1].raw_key, puts=True)
 
 
-class Admission(Agreed):
+class Admission(SizedRule):
     """Holds once a group that includes the contender is admitted; see :mod:`recipes.primitives.double_barrier`.
 
     Args:
@@ -170,10 +170,10 @@ class Admission(Agreed):
             return []
         return [Get(group_key(self._groups, revision + 1), range_end=prefix_end(self._groups), limit=1)]
 
-    def obstacle(self, before: Before, token: int) -> Obstacle | None:
+    def blocker(self, before: Before, token: int) -> Blocker | None:
         group = before[0][0] if before and before[0] else None
         if group is None:
-            return Obstacle(group_key(self._groups, token), prefix_end(self._groups), puts=True)
+            return Blocker(group_key(self._groups, token), prefix_end(self._groups), puts=True)
         self.group = (int(group.text), int(group.raw_key[len(self._groups) :], 16))
         return None
 

@@ -17,7 +17,7 @@ from typing import Literal, Self, TypeAlias
 from weakref import ref
 
 from recipes._base.arguments import TimeLimit
-from recipes._base.callables import ask
+from recipes._base.callables import call_inline
 from recipes._base.lifecycle import Condition, Openable, Reader
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
@@ -131,7 +131,7 @@ class Cache(Openable):
 
     @property
     def _items(self) -> dict[str, KeyValue]:
-        self._mirror.check_begun()
+        self._mirror.check_started()
         return self._known
 
     def __getitem__(self, key: str) -> KeyValue:
@@ -195,7 +195,9 @@ class Cache(Openable):
         """
         self._mirror.wake()
         await self._condition.wait_for(
-            lambda: ask(condition, self), timeout, lambda time: f"{self!r}: the condition did not come true in {time}"
+            lambda: call_inline(condition, self),
+            timeout,
+            lambda time: f"{self!r}: the condition did not come true in {time}",
         )
         return self
 
@@ -278,7 +280,7 @@ class CacheView(Openable):
             TimeoutError: the condition was not met within the timeout.
             ClientError: the server rejected the watch.
         """
-        await self._cache.wait_for(lambda _: ask(condition, self), timeout=timeout)
+        await self._cache.wait_for(lambda _: call_inline(condition, self), timeout=timeout)
         return self
 
     async def open(self) -> Self:

@@ -20,7 +20,7 @@ from datetime import timedelta
 from weakref import WeakValueDictionary
 
 from recipes._base.arguments import check_client, check_timeout, whole_number
-from recipes._base.callables import ask
+from recipes._base.callables import call_inline
 from recipes.client.client import Client
 from recipes.client.forking import after_fork_in_child
 from recipes.client.key_ranges import to_bytes, to_text
@@ -182,13 +182,17 @@ class Counter:
                     lost = None
                 elif lost is not None and lost.rejection is not None:
                     raise lost.rejection
-                number = ask(compute, seen.number)
+                number = call_inline(compute, seen.number)
                 result = await self._client.txn(
                     when=[
                         ModRevision(self._key) == seen.mod_revision,
                         ModRevision(self._operation_key) < seen.revision + 1,
                     ],
-                    then=[Put(self._key, str(number)), Put(self._operation_key, operation), *ask(along, number)],
+                    then=[
+                        Put(self._key, str(number)),
+                        Put(self._operation_key, operation),
+                        *call_inline(along, number),
+                    ],
                     otherwise=[Get(self._key), *([Put(self._operation_key, "")] if insists else [])],
                     timeout=_until(deadline),
                 )

@@ -17,7 +17,7 @@ from typing import Unpack
 
 from recipes._base.arguments import check_client, in_seconds, whole_number
 from recipes._core.wait_until import wait_until
-from recipes.client.cancellation import in_a_hurry
+from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import is_outage
@@ -29,7 +29,7 @@ from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.keys import SIZE, queue_prefix
 from recipes.locks.leased_range import leased_keys
-from recipes.locks.lock_loss import Body, OnLost
+from recipes.locks.lock_loss import LossScope, OnLost
 from recipes.locks.wait_rules import Admission, group_key
 
 MEMBERS_MAX = 10_000
@@ -81,7 +81,7 @@ class DoubleBarrier:
         )
         self._on_lost = on_lost
         self._timeout = timeout
-        self._body: Body | None = None
+        self._body: LossScope | None = None
         self.name = to_text(to_bytes(name))
         self.members = members
 
@@ -149,14 +149,14 @@ class DoubleBarrier:
             )
         finally:
             if self._place.held is not None:
-                with in_a_hurry(timeout is not None):
+                with past_deadline(timeout is not None):
                     await self._place.release()
         return held
 
     async def __aenter__(self) -> Participation:
         held = await self.enter(timeout=self._timeout)
         if self._on_lost == "cancel":
-            self._body = Body(held)
+            self._body = LossScope(held)
         return held
 
     async def __aexit__(

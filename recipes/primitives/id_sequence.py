@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
-from recipes.client.forking import notice_fork, tell_after_fork
+from recipes.client.forking import notice_fork, register_after_fork
 from recipes.primitives.counter import Counter
 
 BLOCK_MAX = 1_000_000_000
@@ -39,7 +39,7 @@ class IdSequence:
         self.name: str = self._counter.name
         self._block = whole_number("block", block, most=BLOCK_MAX)
         self._begin()
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def _begin(self) -> None:
         self._next = 1

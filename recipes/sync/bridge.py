@@ -31,13 +31,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callables import ABANDONED, DRAINED, ask, called_by, check_plain, perform_blocking
-from recipes.client.background import background_loop, on_background_thread, post, process_ends
-from recipes.client.cancellation import in_a_hurry
+from recipes._base.callables import ABANDONED, DRAINED, call_inline, called_by, check_plain, perform_blocking
+from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
+from recipes.client.cancellation import past_deadline
 from recipes.client.forking import Origin
 from recipes.client.lease_clock import now
 from recipes.locks.owner import blocking_caller, caller
-from recipes.sync.callbacks import Lane
+from recipes.sync.callbacks import SerialExecutor
 from recipes.sync.proxy_table import PROXIED
 from recipes.sync.threads import run_on_thread
 
@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 REMIND_SECONDS = 5.0
 """How long a handler thread may keep running after cancellation before a warning is logged."""
 
-_WAITED_FOR = "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting"
+_STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting"
 
 _NOT_ASYNC = "use a plain def, or import the recipe from recipes instead of recipes.sync"
 
@@ -58,7 +58,7 @@ CLEANUP_SECONDS = 0.3
 Ctrl-C stays responsive during an outage.
 """
 
-LOOP_LOOK_SECONDS = 1.0
+LOOP_POLL_SECONDS = 1.0
 """How often a blocked thread checks that the loop is still running."""
 
 P = ParamSpec("P")
@@ -179,11 +179,11 @@ class _Call(Generic[T]):
 
     def wait(self) -> None:
         """Wait for completion. As in any blocking call, a signal handler may raise here."""
-        while not self._done.acquire(timeout=LOOP_LOOK_SECONDS):
+        while not self._done.acquire(timeout=LOOP_POLL_SECONDS):
             if self._loop.is_closed() and not self._done.acquire(blocking=False):
                 raise RuntimeError("the process is exiting and the recipes' event loop has stopped")
 
-    def give_up(
+    def cancel(
         self, work: Coroutine[object, object, T], undo: Callable[[T], Coroutine[object, object, object]] | None
     ) -> None:
         """Cancel the call, and undo its result if it completed anyway.
@@ -257,7 +257,7 @@ def run(work: Coroutine[object, object, T], undo: Callable[[T], Coroutine[object
         waiting.wait()
     except BaseException:
         if not loop.is_closed():
-            waiting.give_up(work, undo)
+            waiting.cancel(work, undo)
             raise
         if waiting.task is None:
             work.close()
@@ -293,7 +293,7 @@ def _outcome(call: _Call[T]) -> T:
 
 def _end_daemon() -> None:
     """Exit the calling thread if it is a daemon and the process is exiting; its error no longer matters."""
-    if process_ends() and threading.current_thread().daemon:
+    if is_process_exiting() and threading.current_thread().daemon:
         raise SystemExit
 
 
@@ -326,7 +326,7 @@ def leave(
     async def work() -> bool:
         if kind is None or issubclass(kind, Exception):
             return bool(await manager.__aexit__(kind, error, traceback))
-        with in_a_hurry():
+        with past_deadline():
             return bool(await manager.__aexit__(kind, error, traceback))
 
     return run(work())
@@ -446,42 +446,42 @@ class Event:
 # user callbacks
 
 
-class Telling:
+class ThreadedListener:
     """A listener that is called on a thread, in order and independently of other listeners.
 
     Wrappers of equal functions compare equal, so that a listener can be removed.
     """
 
-    __slots__ = ("_lane",)
+    __slots__ = ("_executor",)
 
     def __init__(self, function: Callable[..., object]) -> None:
-        self._lane = Lane(function)
+        self._executor = SerialExecutor(function)
 
     def __call__(self, *args: object) -> None:
-        self._lane.tell(tuple(wrap(argument) for argument in args))
+        self._executor.submit(tuple(wrap(argument) for argument in args))
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Telling) and self._lane.function == other._lane.function
+        return isinstance(other, ThreadedListener) and self._executor.function == other._executor.function
 
     def __hash__(self) -> int:
-        return hash(self._lane.function)
+        return hash(self._executor.function)
 
 
-def telling(function: Callable[..., object]) -> Telling:
+def as_listener(function: Callable[..., object]) -> ThreadedListener:
     """Adapt a blocking function for use as a listener."""
-    return Telling(check_plain("function", function, _NOT_ASYNC))
+    return ThreadedListener(check_plain("function", function, _NOT_ASYNC))
 
 
-def answering(function: Callable[..., T]) -> Callable[..., T]:
+def as_inline(function: Callable[..., T]) -> Callable[..., T]:
     """Adapt a function for use as an inline callback, which runs on the loop and receives proxies."""
 
-    def answer(*args: object) -> T:
-        return ask(function, *(wrap(argument) for argument in args))
+    def inline(*args: object) -> T:
+        return call_inline(function, *(wrap(argument) for argument in args))
 
-    return answer
+    return inline
 
 
-def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
+def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
     """Adapt a blocking function for use as an async handler. Each call runs on its own thread.
 
     A thread cannot be cancelled. On cancellation the recipes wait for the function to return; it should check ``lost``
@@ -529,7 +529,7 @@ def working(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
                 if ABANDONED in error.args:
                     logger.warning("abandoning %r; its thread keeps running until the function returns", function)
                     break
-                reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _WAITED_FOR, function)
+                reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
         if served is not None:
             served.functions -= 1
             served.worked_at = now()

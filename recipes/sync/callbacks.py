@@ -25,19 +25,19 @@ THREADS_MAX = 32
 """How many listeners may block before they delay others. Bounded because each thread costs memory."""
 
 
-class Lane:
+class SerialExecutor:
     """The pending calls of one listener, run one at a time and in order."""
 
-    __slots__ = ("_calls", "_tellers", "function")
+    __slots__ = ("_calls", "_pool", "function")
 
     def __init__(self, function: Callable[..., object]) -> None:
         self.function = function
         self._calls: deque[tuple[object, ...]] = deque()
-        self._tellers: Tellers | None = None  # the pool in which this executor is queued or running
+        self._pool: ListenerPool | None = None  # the pool in which this executor is queued or running
 
-    def tell(self, args: tuple[object, ...]) -> None:
+    def submit(self, args: tuple[object, ...]) -> None:
         """Queue a call with these arguments after the pending ones."""
-        _tellers.tell(self, args)
+        _pool.submit(self, args)
 
     def call_next(self) -> None:
         """Run the oldest pending call."""
@@ -47,48 +47,48 @@ class Lane:
             logger.exception("%r failed", self.function)
 
 
-class Tellers:
+class ListenerPool:
     """A thread pool and the executors waiting for a thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._lanes: queue.SimpleQueue[Lane] = queue.SimpleQueue()
+        self._executors: queue.SimpleQueue[SerialExecutor] = queue.SimpleQueue()
         self._threads = 0
         self._free = 0  # idle threads minus waiting executors
 
-    def tell(self, lane: Lane, args: tuple[object, ...]) -> None:
+    def submit(self, executor: SerialExecutor, args: tuple[object, ...]) -> None:
         """Add a call to an executor and schedule the executor on a thread."""
         with self._lock:
-            if lane._tellers is not self:  # idle, or a forked child inherited its parent's pending calls
-                lane._tellers = self
-                lane._calls.clear()
+            if executor._pool is not self:  # idle, or a forked child inherited its parent's pending calls
+                executor._pool = self
+                executor._calls.clear()
                 self._free -= 1
                 if self._free < 0 and self._threads < THREADS_MAX:
                     self._threads += 1
                     self._free += 1
                     threading.Thread(target=self._serve, name="recipes-callbacks", daemon=True).start()
-                self._lanes.put(lane)
-            lane._calls.append(args)
+                self._executors.put(executor)
+            executor._calls.append(args)
 
     def _serve(self) -> None:
         while True:
-            lane = self._lanes.get()
-            lane.call_next()
+            executor = self._executors.get()
+            executor.call_next()
             with self._lock:
-                if lane._calls:
-                    self._lanes.put(lane)
+                if executor._calls:
+                    self._executors.put(executor)
                 else:
-                    lane._tellers = None
+                    executor._pool = None
                     self._free += 1
 
 
-_tellers = Tellers()
+_pool = ListenerPool()
 
 
 def _after_fork() -> None:
     """Replace the pool, whose threads exist only in the parent."""
-    global _tellers
-    _tellers = Tellers()
+    global _pool
+    _pool = ListenerPool()
 
 
 after_fork_in_child(_after_fork)

@@ -29,7 +29,7 @@ _idle: dict[_Inbox, bool] = {}
 after_fork_in_child(_idle.clear)
 
 
-class _Shift(threading.Thread):
+class _CallOwner(threading.Thread):
     """A placeholder thread that owns the locks acquired during one call. It is never started."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ def _serve(inbox: _Inbox) -> None:
             if _idle.pop(inbox, False):
                 return
             continue
-        if not Context().run(_Shift().perform, function):
+        if not Context().run(_CallOwner().perform, function):
             ended()
             return
         _idle[inbox] = True

@@ -453,10 +453,10 @@ def kind_of(function: ast.Subscript) -> str:
     """Return the bridge adapter for a callback type: listener, inline callback or handler."""
     returns = ast.unparse(function.slice.elts[1])  # type: ignore[attr-defined]
     if returns == "object":  # a listener, plain or async
-        return "telling"
+        return "as_listener"
     if "Awaitable" in returns or "Coroutine" in returns:
-        return "working"
-    return "telling" if returns == "None" else "answering"
+        return "as_handler"
+    return "as_listener" if returns == "None" else "as_inline"
 
 
 def is_generator(node: Function) -> bool:

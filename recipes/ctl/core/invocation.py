@@ -147,9 +147,9 @@ class Invocation:
         return self._client
 
     @property
-    def missing_right(self) -> str:
+    def missing_permission(self) -> str:
         """The permission that the last denied call was missing; empty if no call was denied."""
-        return "" if self._client is None else self._client.missing_right
+        return "" if self._client is None else self._client.missing_permission
 
     @property
     def timeout(self) -> float:

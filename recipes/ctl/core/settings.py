@@ -122,7 +122,7 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
 def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bool) -> ssl.SSLContext:
     import ssl
 
-    from recipes.client.tls import accept_what_go_accepts
+    from recipes.client.tls import verify_like_go
 
     cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
     context = ssl.create_default_context()
@@ -137,7 +137,7 @@ def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bo
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise bad_args(f"open {error.filename}: {reason}") from None
-    accept_what_go_accepts(context)
+    verify_like_go(context)
     if flags.on("insecure-skip-tls-verify"):
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -30,7 +30,7 @@ from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
-from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, wants_login, wants_other_member
+from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, needs_failover, needs_new_token
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, CommandError
 
 if TYPE_CHECKING:
@@ -123,10 +123,10 @@ def _reason(error: OSError, target: Target) -> str:
     if target.secure:
         import ssl
 
-        from recipes.client.tls import why_refused
+        from recipes.client.tls import explain_handshake_error
 
         if isinstance(error, ssl.SSLError):
-            return why_refused(error, "--cacert")
+            return explain_handshake_error(error, "--cacert")
     return error.strerror or str(error)
 
 
@@ -352,7 +352,7 @@ class Client:
         self.targets = [Target(endpoint, tls is not None) for endpoint in endpoints]
         self.credentials = credentials
         self.token = token.encode()
-        self.missing_right = ""
+        self.missing_permission = ""
         """The permission that the last denied call was missing."""
         self._dial_timeout = dial_timeout
         # etcd drops clients that ping more often than every five seconds; its own client rounds up to ten.
@@ -424,10 +424,10 @@ class Client:
                 continue
             if error.sent and (not unavailable or attempts == ATTEMPTS_MAX):
                 if error.code == Code.PERMISSION_DENIED:
-                    from recipes.client.permission_errors import missing_right
+                    from recipes.client.permission_errors import missing_permission
 
                     user = "" if self.credentials is None else self.credentials.user
-                    self.missing_right = missing_right(path, payload, user)
+                    self.missing_permission = missing_permission(path, payload, user)
                 raise CallError(error.code, error.message)
             if not error.sent or not connection.usable or len(self.targets) > 1:
                 self._disconnect(connection)  # the next server may succeed, for example if this is a learner
@@ -497,7 +497,7 @@ class Client:
             CallError: The credentials were rejected.
         """
         had_token = bool(self.token)
-        if self.credentials is None or not wants_login(message, had_token=had_token):
+        if self.credentials is None or not needs_new_token(message, had_token=had_token):
             return False
         try:
             self._log_in(self.credentials, timeout)
@@ -517,11 +517,11 @@ class Client:
             if self._connection is not None:
                 self._disconnect(self._connection)
             return True
-        passes = code == Code.UNAVAILABLE or (wants_other_member(message) and message != LEARNER_TEXT)
+        passes = code == Code.UNAVAILABLE or (needs_failover(message) and message != LEARNER_TEXT)
         return passes or code in _RESET_CODES or self.log_in_again(message)
 
     def _has_other_member_for(self, message: str) -> bool:
-        return len(self.targets) > 1 and wants_other_member(message)
+        return len(self.targets) > 1 and needs_failover(message)
 
     # waiting
 

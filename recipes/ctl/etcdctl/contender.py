@@ -75,7 +75,7 @@ class Acquisition:
             raise CommandError(EXIT_ERROR, LOST_TEXT) from None
         except ClientError as error:
             before, denied, hint = error.message.partition(PermissionDeniedError.message)
-            invocation.client().missing_right = hint.removeprefix(": ")
+            invocation.client().missing_permission = hint.removeprefix(": ")
             raise CommandError(EXIT_ERROR, str(CallError(error.code, denied or before))) from None
         except (CallError, ValueError) as error:
             raise CommandError(EXIT_ERROR, str(error)) from None

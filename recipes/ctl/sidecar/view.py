@@ -192,12 +192,12 @@ class _StableMirror(Mirror):
         self._unshown.update(change.key for change in changes)
         self._notify(self._selection)
 
-    def take_listing(self, state: State, revision: int, *, first: bool = False) -> None:
+    def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision
         self.expects_another_store = False
         # A listing whose watch never started may already have come from the new store.
         self._knew_old_store, self._is_watched = self._is_watched, False
-        super().take_listing(state, revision, first=first)
+        super().apply_listing(state, revision, first=first)
         self._notify(self._selection)  # a replaced store matters even if the listing is identical
 
     def on_started(self, revision: int) -> None:

@@ -37,7 +37,7 @@ from recipes._base.lifecycle import Reader
 from recipes._core.handler_runner import Stoppable, handle
 from recipes._core.redelivery import retry_seconds
 from recipes.client.client import Client
-from recipes.client.forking import tell_after_fork
+from recipes.client.forking import register_after_fork
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_transient
@@ -165,7 +165,7 @@ class Cron(Reader):
         self._is_iterated = False
         self._taking = asyncio.Lock()
         self._closed = asyncio.Event()
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def after_fork(self) -> None:
         """Take a new identity in a forked child, so that it does not mistake the parent's runs for its own."""

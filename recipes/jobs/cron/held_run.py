@@ -10,7 +10,7 @@ from recipes.jobs.cron.active_runs import ActiveRuns, Run
 from recipes.jobs.cron.run_report import RunReport
 from recipes.jobs.queue.job import Claim
 from recipes.locks.fencing import Held
-from recipes.locks.lock_loss import Body
+from recipes.locks.lock_loss import LossScope
 
 
 class HeldRun(Held):
@@ -36,7 +36,7 @@ class HeldRun(Held):
         self._retry_at = retry_at
 
     async def __aenter__(self) -> None:
-        self._body = Body(self)
+        self._body = LossScope(self)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

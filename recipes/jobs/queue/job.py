@@ -48,7 +48,7 @@ from recipes.errors import (
 from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import ItemPosition, Tries
 from recipes.locks.fencing import Held
-from recipes.locks.lock_loss import Body
+from recipes.locks.lock_loss import LossScope
 
 logger = logging.getLogger("recipes.queue.job")
 
@@ -154,7 +154,7 @@ class Job(Held):
         self._place = place
         self._settled = ""
         self._is_suspect = False  # recipes._core.crash_isolation
-        self._body: Body | None = None
+        self._body: LossScope | None = None
         self._batch_ack: Callable[[Job], bool] | None = (
             None  # batches the acknowledgement: recipes.jobs.queue.worker_loop
         )
@@ -429,7 +429,7 @@ class Job(Held):
         return SessionLostError(f"{self._what} is lost: its claim {self.key!r} is gone")
 
     async def __aenter__(self) -> Self:
-        self._body = Body(self)
+        self._body = LossScope(self)
         return self
 
     async def __aexit__(

@@ -48,7 +48,7 @@ from recipes.errors import (
 )
 from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
-from recipes.locks.lock_loss import Body
+from recipes.locks.lock_loss import LossScope
 from recipes.locks.wait_rules import agree_on_size
 from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignment, Assignor
@@ -79,7 +79,7 @@ class Partition(Held):
         self.lost.add_callback(self.revoked.set)  # threads cannot be cancelled, so give them one event to check
         self._partitioner = partitioner
         self._claim = contender
-        self._body: Body | None = None
+        self._body: LossScope | None = None
 
     async def release(self) -> bool:
         """Release the partition to its next owner. Idempotent.
@@ -105,7 +105,7 @@ class Partition(Held):
         if self.lost.is_set():
             await self.release()
             raise self.lost_error()
-        self._body = Body(self)
+        self._body = LossScope(self)
         return self
 
     async def __aexit__(

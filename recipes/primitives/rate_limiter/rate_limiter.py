@@ -20,7 +20,7 @@ from recipes._base.arguments import TimeLimit, number, plain_name, unique_owner,
 from recipes._base.lifecycle import Condition, Openable
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
-from recipes.client.forking import keep, tell_after_fork
+from recipes.client.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
@@ -69,7 +69,7 @@ class RateLimiter(Openable):
         self._client = client
         self._closed = False
         self._begin()
-        tell_after_fork(self)
+        register_after_fork(self)
 
     def _begin(self) -> None:
         self._key = f"{RATE_LIMITS}{self.name}/{unique_owner()}"

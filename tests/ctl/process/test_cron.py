@@ -25,7 +25,7 @@ AHEAD = """
 import time
 from recipes.client import servertime
 from recipes.ctl.cli import main
-servertime.ANSWER_SECONDS_MAX = 60  # for a busy machine
+servertime.SAMPLE_TIMEOUT_SECONDS = 60  # for a busy machine
 time.time = lambda real=time.time: real() + 90
 main()
 """

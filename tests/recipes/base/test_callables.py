@@ -17,9 +17,9 @@ import pytest
 import recipes
 from recipes import STM, Cache, Client, Group, Partitioner, Registry, sync
 from recipes._base import callables
-from recipes._base.callables import Handler, tell
+from recipes._base.callables import Handler, call_listener
 from recipes._core.handler_runner import Stoppable
-from recipes.sync.callbacks import Lane
+from recipes.sync.callbacks import SerialExecutor
 from recipes.testing import EmbeddedNode
 
 pytestmark = pytest.mark.asyncio
@@ -119,15 +119,15 @@ async def test_the_limit_holds_for_a_handler_whose_cleanup_hangs(monkeypatch: py
 
 async def test_an_async_listener_is_run() -> None:
     heard: asyncio.Queue[int] = asyncio.Queue()
-    tell("a listener", heard.put, 7)
+    call_listener("a listener", heard.put, 7)
     assert await asyncio.wait_for(heard.get(), SECONDS) == 7
 
 
 async def test_a_blocking_listener_that_exits_is_told_again() -> None:
     heard = threading.Event()
-    lane = Lane(lambda step: step())
-    lane.tell((sys.exit,))
-    lane.tell((heard.set,))
+    lane = SerialExecutor(lambda step: step())
+    lane.submit((sys.exit,))
+    lane.submit((heard.set,))
     assert await asyncio.to_thread(heard.wait, SECONDS)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import lock_pb2
 from recipes import Client, DeadlineExceededError, OutcomeUnknownError, Put, UnavailableError, Version
-from recipes.client.channel import HASTE_SECONDS_MIN
+from recipes.client.channel import FAILOVER_TIMEOUT_SECONDS_MIN
 from recipes.testing import FaultProxy, drop_connection
 from tests.recipes.conftest import Connect, free_port
 from tests.support.etcd import GenuineEtcd, newest
@@ -155,7 +155,7 @@ async def test_calls_that_time_out_cost_the_others_nothing() -> None:
             waiting = asyncio.ensure_future(lock(patient, 60))
             for lease in others:
                 with pytest.raises(OutcomeUnknownError, match="deadline exceeded"):
-                    await lock(lease, HASTE_SECONDS_MIN)
+                    await lock(lease, FAILOVER_TIMEOUT_SECONDS_MIN)
             for lease in (*others, held):
                 await kv.revoke_lease(lease)
             assert (await waiting).key.startswith(b"jobs/")

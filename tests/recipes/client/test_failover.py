@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, UnavailableError
-from recipes.client.connection_pool import AVOID_SECONDS_MAX, FORGIVEN_SECONDS, Pool, Server
+from recipes.client.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
 from recipes.client.endpoints import parse_endpoints
 from recipes.client.settings import ChannelConfig
 from recipes.testing import FaultProxy
@@ -141,7 +141,7 @@ async def test_an_endpoint_that_fails_again_is_avoided_longer_and_forgiven_in_th
         assert server.avoid_until == until
         now = until
     assert last == AVOID_SECONDS_MAX
-    now += FORGIVEN_SECONDS + 1
+    now += FAILURE_RESET_SECONDS + 1
     server.failed(now)
     assert server.avoid_until - now < 1
 

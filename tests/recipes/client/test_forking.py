@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes import ForkedError
-from recipes.client.forking import Origin, once_forgotten, tell_after_fork
+from recipes.client.forking import Origin, after_fork_hooks, register_after_fork
 from tests.support.platforms import needs_fork
 
 
@@ -62,11 +62,11 @@ def test_everything_forgets_the_parent_before_anything_resumes() -> None:
     class View:
         def __init__(self, name: str) -> None:
             self.name = name
-            tell_after_fork(self)
+            register_after_fork(self)
 
         def after_fork(self) -> None:
             happened.append("forgot")
-            once_forgotten(lambda: happened.append("resumed"))
+            after_fork_hooks(lambda: happened.append("resumed"))
             if self.name == "broken":
                 raise ValueError("one that fails keeps nobody from forgetting")
 

@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvserver.proto import rpc_pb2 as pb
-from recipes.client.permission_errors import missing_right
+from recipes.client.permission_errors import missing_permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.sync import Client
@@ -29,15 +29,15 @@ KV = b"/etcdserverpb.KV/"
 )
 def test_ranges(key: bytes, end: bytes, text: str) -> None:
     request = pb.RangeRequest(key=key, range_end=end).SerializeToString()
-    assert missing_right(KV + b"Range", request, "ada").endswith(text)
+    assert missing_permission(KV + b"Range", request, "ada").endswith(text)
 
 
 def test_a_txn_says_all_that_it_needs_but_not_without_end() -> None:
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"k%d" % number)) for number in range(5)]
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"c")], success=[pb.RequestOp(request_txn=pb.TxnRequest(failure=puts))])
-    text = missing_right(KV + b"Txn", txn.SerializeToString(), "ada")
+    text = missing_permission(KV + b"Txn", txn.SerializeToString(), "ada")
     assert text == "user ada may not do all of this: read c, write k0, write k1 and 3 more"
-    assert "requires the root role" in missing_right(b"/etcdserverpb.Auth/UserAdd", b"", "")
+    assert "requires the root role" in missing_permission(b"/etcdserverpb.Auth/UserAdd", b"", "")
 
 
 class Terminal(io.BytesIO):

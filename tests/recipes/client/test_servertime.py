@@ -40,7 +40,7 @@ def shift(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 @pytest.fixture
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every answer is waited for, however busy the machine is."""
-    for name in ("ANSWER_SECONDS_MAX", "LATECOMERS_SECONDS", "TICK_SECONDS_MAX"):
+    for name in ("SAMPLE_TIMEOUT_SECONDS", "STRAGGLER_SECONDS", "TICK_SECONDS_MAX"):
         monkeypatch.setattr(server_clock, name, SECONDS_MAX)
 
 
@@ -139,7 +139,7 @@ async def test_an_outage_leaves_the_last_known_time(
     async with await client_of(members, 0) as kv:
         await servers_now(kv)
         members[0].silent = True
-        monkeypatch.setattr(server_clock, "ANSWER_SECONDS_MAX", 0.2)
+        monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", 0.2)
         monkeypatch.setattr(server_clock, "read_date", asking := Mock(wraps=server_clock.read_date))
         shift(HOUR)
         assert await error_of(kv) < 0.05

@@ -279,7 +279,7 @@ async def test_a_wrong_clock_does_not_count_because_the_servers_were_away_at_fir
     endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server_clock, "time", SimpleNamespace(time=lambda: datetime.now(UTC).timestamp() + 86_400))
-    monkeypatch.setattr(server_clock, "ANSWER_SECONDS_MAX", SECONDS)
+    monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", SECONDS)
     async with FaultProxy(endpoint) as proxy:
         proxy.cut()
         async with Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:

@@ -126,7 +126,7 @@ async def test_waits_until_something_is_due(kv: Client) -> None:
 async def test_delays_go_by_the_servers_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     an_hour_ago = SimpleNamespace(time=lambda: time.time() - 3600)
     monkeypatch.setattr(server_clock, "time", an_hour_ago)  # this machine's clock
-    monkeypatch.setattr(server_clock, "ANSWER_SECONDS_MAX", SECONDS)
+    monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", SECONDS)
     queue = Queue(kv, "mail")
     await queue.put("x", delay=2)
     (key,) = await keys(kv, "delayed/")

@@ -141,7 +141,7 @@ async def waiting_for_result(kv: Client, job_id: str) -> asyncio.Task[bytes]:
 
 @pytest.fixture
 def only_watches_wake(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wait_until, "LOOK_SECONDS", 3600)
+    monkeypatch.setattr(wait_until, "POLL_SECONDS", 3600)
 
 
 @pytest.mark.usefixtures("only_watches_wake")

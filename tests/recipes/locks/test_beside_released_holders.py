@@ -25,7 +25,7 @@ try:
 except ImportError:  # 0.2.0
     from recipes._base import contender
 
-contender.LOOK_SECONDS = 600  # who is not woken waits for ever
+contender.POLL_SECONDS = 600  # who is not woken waits for ever
 endpoint, namespace, contest = sys.argv[1:]
 
 async def work(kv):

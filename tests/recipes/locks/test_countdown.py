@@ -155,7 +155,7 @@ async def test_a_deletion_that_cannot_be_counted_keeps_nobody_waiting(
     costs, on_events = Costs(monkeypatch, kv), Countdown.on_events
     monkeypatch.setattr(countdown, "CROWD", 1)
     if fault == "silent":
-        monkeypatch.setattr(contender, "LOOK_SECONDS", 0.2)
+        monkeypatch.setattr(contender, "POLL_SECONDS", 0.2)
 
     def spoiled(self: Countdown, events: list[kv_pb2.Event]) -> None:
         if fault != "silent":

@@ -117,7 +117,7 @@ async def test_a_waiter_reads_a_fraction_of_the_data(kv: Client, costs: Costs) -
 
 
 async def test_a_crowd_that_counted_data_gets_its_turns(kv: Client, costs: Costs, monkeypatch) -> None:
-    monkeypatch.setattr("recipes.locks.contender.LOOK_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
+    monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
     lock = Lock(kv, "order", ttl=TTL)
 
     async def wait() -> None:

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from recipes.locks.wait_rules import Exclusive, Obstacle
+from recipes.locks.wait_rules import Blocker, Exclusive
 from recipes.testing import EmbeddedCluster
 
 # fixtures that users get through the plugin
@@ -39,10 +39,10 @@ async def test_only_holders_write_while_the_leader_of_the_cluster_is_lost(kv_clu
 async def test_the_referee_sees_a_lock_that_does_not_wait(
     endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def hurry(self: Exclusive, *_: object) -> Obstacle | None:
+    def hurry(self: Exclusive, *_: object) -> Blocker | None:
         return None
 
-    monkeypatch.setattr(Exclusive, "obstacle", hurry)
+    monkeypatch.setattr(Exclusive, "blocker", hurry)
     with pytest.raises(HistoryError, match="stale writes were accepted"):
         for seed in range(20):
             await interleavings.contest(endpoint, f"{namespace}{seed}/", "lock", seed)

@@ -329,7 +329,7 @@ async def test_a_release_during_an_outage_with_compaction_is_not_missed(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # If the release is the last thing that happened, the watch resumes exactly there, and etcd 3.5.1 says nothing.
-    monkeypatch.setattr(contender, "LOOK_SECONDS", 0.5)
+    monkeypatch.setattr(contender, "POLL_SECONDS", 0.5)
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         holder = Lock(observer, NAME)

@@ -75,7 +75,7 @@ async def test_a_barrier_falls_with_its_session(kv: Client) -> None:
 async def test_a_release_during_an_outage_with_compaction_is_seen(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wait_until, "LOOK_SECONDS", 0.5)  # see the same test of the lock
+    monkeypatch.setattr(wait_until, "POLL_SECONDS", 0.5)  # see the same test of the lock
     observer = await connect()
     barrier = Barrier(observer, "maintenance")
     await barrier.hold()

@@ -16,7 +16,7 @@ import pytest
 
 import recipes
 from recipes.sync import Client, Lock, Registry, Session, SessionState, threads
-from recipes.sync.bridge import run, telling, working
+from recipes.sync.bridge import as_handler, as_listener, run
 from recipes.sync.callbacks import THREADS_MAX
 from tests.support.platforms import needs_signals
 from tests.support.processes import NodeProcess
@@ -26,10 +26,10 @@ SECONDS = 60
 
 def test_a_function_that_hangs_delays_no_other() -> None:
     hang, told = threading.Event(), threading.Event()
-    slow = telling(lambda: hang.wait(SECONDS))
+    slow = as_listener(lambda: hang.wait(SECONDS))
     for _ in range(3):
         slow()
-    telling(told.set)()
+    as_listener(told.set)()
     assert told.wait(SECONDS)
     hang.set()
 
@@ -46,7 +46,7 @@ def test_a_function_is_told_in_order_and_never_twice_at_a_time() -> None:
         busy[function].release()
         done.release()
 
-    listeners = [telling(lambda number, function=function: note(function, number)) for function in range(functions)]
+    listeners = [as_listener(lambda number, function=function: note(function, number)) for function in range(functions)]
     for number in range(50):
         for listener in listeners:
             listener(number)
@@ -64,17 +64,17 @@ def test_work_reuses_a_thread_but_not_its_context(monkeypatch: pytest.MonkeyPatc
         tenant.set("shop")
         return threading.current_thread(), before
 
-    assert len({run(working(handle)()) for _ in range(20)}) == 1
+    assert len({run(as_handler(handle)()) for _ in range(20)}) == 1
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.001)
-    thread, _ = run(working(handle)())
+    thread, _ = run(as_handler(handle)())
     thread.join(SECONDS)
     assert not thread.is_alive()
 
 
 def test_work_inherits_no_lock_of_the_work_before(client: Client) -> None:
     lock = Lock(client, "jobs", ttl=60, reentrant=True)
-    assert run(working(lambda: lock.try_acquire() is not None and lock.held is not None)())
-    assert run(working(lock.try_acquire)()) is None
+    assert run(as_handler(lambda: lock.try_acquire() is not None and lock.held is not None)())
+    assert run(as_handler(lock.try_acquire)()) is None
     assert lock.release()
 
 
@@ -86,7 +86,7 @@ def test_tasks_of_a_loop_inside_work_are_separate_holders(endpoint: str, namespa
             async with lock:
                 assert await asyncio.create_task(lock.try_acquire()) is None
 
-    run(working(lambda: asyncio.run(contend()))())
+    run(as_handler(lambda: asyncio.run(contend()))())
 
 
 def test_threads_that_copy_the_context_of_work_are_separate_holders(client: Client) -> None:
@@ -97,7 +97,7 @@ def test_threads_that_copy_the_context_of_work_are_separate_holders(client: Clie
             assert lock.held == held
             assert asyncio.run(asyncio.to_thread(lock.try_acquire)) is None
 
-    run(working(handle)())
+    run(as_handler(handle)())
 
 
 def test_work_inherits_nothing_of_work_that_failed() -> None:
@@ -108,13 +108,13 @@ def test_work_inherits_nothing_of_work_that_failed() -> None:
         raise ConnectionError
 
     with pytest.raises(ConnectionError):
-        run(working(fail)())
-    assert run(working(lambda: dict(vars(local)))()) == {}
+        run(as_handler(fail)())
+    assert run(as_handler(lambda: dict(vars(local)))()) == {}
 
 
 def test_work_never_waits_for_a_thread_while_idle_ones_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0005)
-    meet = working(threading.Barrier(20, timeout=SECONDS).wait)
+    meet = as_handler(threading.Barrier(20, timeout=SECONDS).wait)
 
     async def together() -> list[int]:
         return await asyncio.gather(*(meet() for _ in range(20)))
