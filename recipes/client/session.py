@@ -229,7 +229,7 @@ class Session(Openable):
     def add_listener(self, listener: Listener) -> None:
         """Call ``listener(state)`` on the loop after each state change.
 
-        The listener must not block. An ``async def`` is run as a task.
+        The listener must not block. An ``async def`` listener runs as a task.
         """
         check_function("listener", listener)
         self._listeners.append(listener)

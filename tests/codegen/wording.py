@@ -9,6 +9,8 @@ import textwrap
 from tests.codegen.sources import Function
 
 _BLOCKING: list[tuple[str, str]] = [
+    (r" An ``async def`` listener runs as a task\.", ""),
+    (r", and cancels the body if the(\s+)partition is lost", r", and then raises if the\1partition was lost"),
     (r"\basync with\b", "with"),
     (r"\basync for\b", "for"),
     (r"\basync def\b", "def"),
@@ -21,7 +23,7 @@ _BLOCKING: list[tuple[str, str]] = [
     (r"\btasks\b", "threads"),
     (r"\btask\b", "thread"),
     (r" on the loop\b", ""),
-    (r'``"cancel"`` cancels it and raises', '``"cancel"`` raises, at its end,'),
+    (r'``"cancel"`` cancels it and raises', '``"cancel"`` makes its exit raise'),
     (r"On loss the body is cancelled and (.*) raised", r"On loss \1 is raised at the end of the body"),
 ]
 

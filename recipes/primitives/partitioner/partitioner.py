@@ -68,8 +68,8 @@ class Partition(Held):
 
     Attributes:
         number: The partition number, starting at 0.
-        revoked: Set when the owner should finish its work and release the partition, because it was reassigned or lost,
-            or ``Partitioner.run`` is stopping.
+        revoked: Set when the owner should finish its work and release the partition. This happens when it is
+            reassigned or lost, or when ``Partitioner.run`` is stopping.
     """
 
     def __init__(self, partitioner: Partitioner, number: int, contender: Contender, session: Session) -> None:

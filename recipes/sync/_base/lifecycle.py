@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 
 class Openable(BlockingProxy):
-    """Something that works between :meth:`open` and :meth:`close`; ``with`` calls both."""
+    """Base class for objects with :meth:`open` and :meth:`close`; ``with`` calls both."""
 
     _inner: source.Openable
 
     def open(self) -> Self:
-        """Begin; return the object itself."""
+        """Open the object and return it."""
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """End it."""
+        """Close the object."""
         run(self._inner.close())
 
     def __enter__(self) -> Self:
@@ -35,12 +35,12 @@ class Openable(BlockingProxy):
 
 
 class Reader(BlockingProxy):
-    """An iterator that needs no opening; ``with`` calls :meth:`close` at the end."""
+    """An iterator that is ready on creation; ``with`` calls :meth:`close` on exit."""
 
     _inner: source.Reader
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator; a waiting reader stops iterating. Idempotent."""
         call(self._inner.close)
 
     def __iter__(self) -> Self:

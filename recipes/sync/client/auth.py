@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 class Auth(BlockingProxy):
-    """Manages who may do what; made by ``client.auth``.
+    """Authentication and role-based access control, available as ``client.auth``.
 
-    Before switching it on there must be a user ``root`` with the role ``root``. ::
+    A ``root`` user with the ``root`` role must exist before authentication is enabled. ::
 
         kv.auth.add_user("root", "secret")
         kv.auth.grant_role("root", "root")
@@ -28,15 +28,15 @@ class Auth(BlockingProxy):
     _inner: source.Auth
 
     def enable(self, *, timeout: float | timedelta | None = None) -> None:
-        """Let nobody in without a name from now on."""
+        """Enable authentication. Anonymous requests are rejected from then on."""
         run(self._inner.enable(timeout=timeout))
 
     def disable(self, *, timeout: float | timedelta | None = None) -> None:
-        """Let everybody in again."""
+        """Disable authentication."""
         run(self._inner.disable(timeout=timeout))
 
     def enabled(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether users have to authenticate."""
+        """Return whether authentication is enabled."""
         return run(self._inner.enabled(timeout=timeout))
 
     def add_user(self, name: str, password: str | None = None, *, timeout: float | timedelta | None = None) -> None:
@@ -44,7 +44,7 @@ class Auth(BlockingProxy):
 
         Args:
             name: The name.
-            password: The password; None for a user who authenticates with a certificate alone.
+            password: The password, or None for a user who authenticates only by client certificate.
             timeout: Deadline in seconds.
         """
         run(self._inner.add_user(name, password, timeout=timeout))
@@ -54,7 +54,7 @@ class Auth(BlockingProxy):
         run(self._inner.delete_user(name, timeout=timeout))
 
     def change_password(self, name: str, password: str, *, timeout: float | timedelta | None = None) -> None:
-        """Give a user another password."""
+        """Change a user's password."""
         run(self._inner.change_password(name, password, timeout=timeout))
 
     def users(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
@@ -66,11 +66,11 @@ class Auth(BlockingProxy):
         return run(self._inner.roles_of(user, timeout=timeout))
 
     def grant_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
-        """Give a user a role."""
+        """Grant a role to a user."""
         run(self._inner.grant_role(user, role, timeout=timeout))
 
     def revoke_role(self, user: str, role: str, *, timeout: float | timedelta | None = None) -> None:
-        """Take a role from a user."""
+        """Revoke a role from a user."""
         run(self._inner.revoke_role(user, role, timeout=timeout))
 
     def add_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
@@ -78,7 +78,7 @@ class Auth(BlockingProxy):
         run(self._inner.add_role(name, timeout=timeout))
 
     def delete_role(self, name: str, *, timeout: float | timedelta | None = None) -> None:
-        """Delete a role, and take it from everybody who has it."""
+        """Delete a role and revoke it from all users."""
         run(self._inner.delete_role(name, timeout=timeout))
 
     def roles(self, *, timeout: float | timedelta | None = None) -> tuple[str, ...]:
@@ -86,7 +86,7 @@ class Auth(BlockingProxy):
         return run(self._inner.roles(timeout=timeout))
 
     def permissions(self, role: str, *, timeout: float | timedelta | None = None) -> tuple[Permission, ...]:
-        """Return what a role may do."""
+        """Return a role's permissions."""
         return run(self._inner.permissions(role, timeout=timeout))
 
     def grant_permission(
@@ -100,15 +100,15 @@ class Auth(BlockingProxy):
         from_key: bool = False,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Let a role read or write keys.
+        """Grant a role access to a key or range.
 
         Args:
             role: The role.
             access: ``read``, ``write`` or ``readwrite``.
             key: The key, prefix or start of the range.
-            prefix: All keys that begin with ``key``.
-            range_end: The first key that no longer belongs to the range.
-            from_key: All keys from ``key`` on.
+            prefix: Match all keys that start with ``key``.
+            range_end: The exclusive end of the range.
+            from_key: Match all keys greater than or equal to ``key``.
             timeout: Deadline in seconds.
         """
         run(
@@ -127,7 +127,7 @@ class Auth(BlockingProxy):
         from_key: bool = False,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Take back what was granted on exactly these keys; the arguments are those of :meth:`grant_permission`."""
+        """Revoke the permission granted on exactly this key or range. Arguments are as for :meth:`grant_permission`."""
         run(
             self._inner.revoke_permission(
                 role, key, prefix=prefix, range_end=range_end, from_key=from_key, timeout=timeout

@@ -28,19 +28,19 @@ if TYPE_CHECKING:
 
 
 class Client(BlockingProxy):
-    """A client of an etcd v3 cluster.
+    """A client for an etcd v3 cluster.
 
     Args:
-        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, or a sequence of these; name every member.
-        namespace: Put in front of every key, and taken off in results.
-        timeout: Deadline in seconds of a call that names none.
-        dial_timeout: How long connecting to one endpoint may take, in seconds.
-        tls: :class:`~recipes.client.tls.Tls` with the paths of your certificates, or a context of your own; without
-            one, addresses with ``https://`` use the system's trust.
-        user: Name to authenticate with.
+        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, or a sequence of these. List every member.
+        namespace: A prefix added to every key and stripped from results.
+        timeout: The default deadline for each call, in seconds.
+        dial_timeout: The connect timeout for each endpoint, in seconds.
+        tls: A :class:`~recipes.client.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By default,
+            ``https://`` endpoints are verified against the system trust store.
+        user: The user name to authenticate with.
         password: The user's password.
 
-    It connects at the first call. Use it as an context manager, or ``close()`` it.
+    The client connects on the first call. Use it as an context manager, or call ``close()``.
 
     ::
 
@@ -81,45 +81,45 @@ class Client(BlockingProxy):
         namespace: str | bytes = "",
         timeout: float | timedelta | None = None,
     ) -> Client:
-        """Return a client for the servers that the environment names, as for etcdctl and ``kvctl``.
+        """Create a client from the environment variables that etcdctl and ``kvctl`` use.
 
-        ``ETCDCTL_ENDPOINTS``, ``_CACERT``, ``_CERT``, ``_KEY``, ``_USER``, ``_PASSWORD``, ``_DIAL_TIMEOUT``,
-        ``_COMMAND_TIMEOUT``, ``_INSECURE_TRANSPORT`` and ``_INSECURE_SKIP_TLS_VERIFY`` count; variables that begin with
-        ``KVCTL_`` come first.
+        Reads ``ETCDCTL_ENDPOINTS``, ``_CACERT``, ``_CERT``, ``_KEY``, ``_USER``, ``_PASSWORD``, ``_DIAL_TIMEOUT``,
+        ``_COMMAND_TIMEOUT``, ``_INSECURE_TRANSPORT`` and ``_INSECURE_SKIP_TLS_VERIFY``. The same variables with the
+        prefix ``KVCTL_`` take precedence.
 
         Args:
-            environ: The variables; those of the process when None.
-            namespace: Put in front of every key, and taken off in results.
-            timeout: Deadline in seconds of a call that names none; ``ETCDCTL_COMMAND_TIMEOUT`` or 5 when None.
+            environ: The variables. Defaults to ``os.environ``.
+            namespace: A prefix added to every key and stripped from results.
+            timeout: The default deadline for each call, in seconds. Defaults to ``ETCDCTL_COMMAND_TIMEOUT``, or 5.
 
         Raises:
-            ValueError: a value does not fit, or is not supported; the message names the variable.
+            ValueError: a value is invalid or unsupported; the message names the variable.
         """
         return cast("Client", wrap(call(source.Client.from_env, environ, namespace=namespace, timeout=timeout)))
 
     @property
     def namespace(self) -> bytes:
-        """What stands in front of every key."""
+        """The prefix added to every key."""
         return call(lambda: self._inner.namespace)
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The servers."""
+        """The configured endpoints."""
         return call(lambda: self._inner.endpoints)
 
     @property
     def connected_to(self) -> Endpoint | None:
-        """The server that calls go to now, None while there is no connection."""
+        """The endpoint currently in use, or None if not connected."""
         return call(lambda: self._inner.connected_to)
 
     @property
     def maintenance(self) -> Maintenance:
-        """What operators do: status, defragmentation, snapshots, alarms."""
+        """The maintenance API: status, defragmentation, snapshots and alarms."""
         return cast("Maintenance", self._wrap(call(lambda: self._inner.maintenance)))
 
     @property
     def cluster(self) -> Cluster:
-        """The members of the cluster."""
+        """The cluster membership API."""
         return cast("Cluster", self._wrap(call(lambda: self._inner.cluster)))
 
     @property
@@ -128,9 +128,9 @@ class Client(BlockingProxy):
         return cast("Auth", self._wrap(call(lambda: self._inner.auth)))
 
     def namespaced(self, prefix: str | bytes) -> Client:
-        """Return a client below ``prefix`` (below this one's namespace) that shares this one's connection.
+        """Return a client whose namespace is this one's plus ``prefix``.
 
-        Closing either closes both.
+        The two clients share a connection, so closing either closes both.
         """
         return cast("Client", self._wrap(call(self._inner.namespaced, prefix)))
 
@@ -146,16 +146,16 @@ class Client(BlockingProxy):
 
         Args:
             key: The key.
-            revision: Read as of this revision, 0 for the newest.
-            serializable: Let one member answer from what it has: faster, works without a leader, perhaps stale. After
-                a failover such a read may show an older state than the one before; other reads never go back.
+            revision: The revision to read at, or 0 for the latest.
+            serializable: Read from one member's local state. This is faster and works without a leader, but may be
+                stale, and may go back in time after a failover. Reads are linearizable by default.
             timeout: Deadline in seconds.
 
         Returns:
-            The key-value, None when there is no such key.
+            The key-value, or None if the key does not exist.
 
         Raises:
-            CompactedError: ``revision`` is too old.
+            CompactedError: ``revision`` has been compacted.
             ClientError: the call failed.
         """
         return run(self._inner.get(key, revision=revision, serializable=serializable, timeout=timeout))
@@ -180,9 +180,9 @@ class Client(BlockingProxy):
         max_create_revision: int = 0,
         timeout: float | timedelta | None = None,
     ) -> RangeResult:
-        """Read a range of keys in one answer; the arguments are those of :class:`~recipes.client.txn.Get`.
+        """Read a range of keys in one response. Arguments are as for :class:`~recipes.client.txn.Get`.
 
-        For big ranges use :meth:`scan`.
+        Use :meth:`scan` for large ranges.
         """
         return run(
             self._inner.range(
@@ -213,16 +213,16 @@ class Client(BlockingProxy):
         page_keys: int = PAGE_KEYS,
         timeout: float | timedelta | None = None,
     ) -> Stream[KeyValue]:
-        """Iterate over all keys below a prefix in key order, as of one revision, a page a call.
+        """Iterate over the keys under a prefix in key order, at a single revision, with one request per page.
 
         Args:
-            prefix: What the keys begin with; empty for all keys of the namespace.
-            revision: As of this revision; the newest when 0.
-            page_keys: Keys a page.
-            timeout: Deadline of each page in seconds.
+            prefix: The key prefix; empty for the whole namespace.
+            revision: The revision to read at, or 0 for the latest.
+            page_keys: The number of keys per page.
+            timeout: Deadline for each page, in seconds.
 
         Raises:
-            CompactedError: the revision was compacted meanwhile.
+            CompactedError: the revision was compacted during the scan.
         """
         return Stream(self._inner.scan(prefix, revision=revision, page_keys=page_keys, timeout=timeout))
 
@@ -239,14 +239,14 @@ class Client(BlockingProxy):
 
         Args:
             key: The key.
-            value: Its new value: text or bytes; a dict, a list, a dataclass or a pydantic model is stored as JSON.
-            lease: What keeps the key alive: a lease id or a session; None for a key that stays.
-            previous: Return what the key held before.
+            value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
+            lease: A lease ID or session to attach the key to. Without one, the key does not expire.
+            previous: Also return the previous key-value.
             timeout: Deadline in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
-            OutcomeUnknownError: the answer was lost; the write may have happened.
+            LeaseNotFoundError: the lease does not exist.
+            OutcomeUnknownError: the response was lost; the write may have been applied.
         """
         return run(self._inner.put(key, to_value(value), lease=lease, previous=previous, timeout=timeout))
 
@@ -260,10 +260,10 @@ class Client(BlockingProxy):
         previous: bool = False,
         timeout: float | timedelta | None = None,
     ) -> DeleteResult:
-        """Delete a key or a range; the arguments are those of :class:`~recipes.client.txn.Delete`.
+        """Delete a key or a range. Arguments are as for :class:`~recipes.client.txn.Delete`.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; the deletion may have happened.
+            OutcomeUnknownError: the response was lost; the delete may have been applied.
         """
         return run(
             self._inner.delete(
@@ -279,19 +279,19 @@ class Client(BlockingProxy):
         *,
         timeout: float | timedelta | None = None,
     ) -> TxnResult:
-        """Check conditions, and run operations that depend on the outcome, as one step.
+        """Run a transaction: atomically evaluate conditions and execute one of two branches.
 
         Args:
-            when: Conditions; all must hold. None means "always".
-            then: What runs when they hold.
-            otherwise: What runs when not.
+            when: Conditions that must all be true. An empty list is always true.
+            then: The operations to run if they are.
+            otherwise: The operations to run if not.
             timeout: Deadline in seconds.
 
         Returns:
-            Whether they held (the result is true then), and the result of each operation.
+            The result of each operation, in an object that is truthy if the conditions were true.
 
         Raises:
-            OutcomeUnknownError: the answer was lost, and the txn could have written.
+            OutcomeUnknownError: the response was lost; the txn's writes may have been applied.
 
         ::
 
@@ -304,15 +304,15 @@ class Client(BlockingProxy):
         )
 
     def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:
-        """Forget history below ``revision``; for the whole store, whatever the namespace.
+        """Discard the history before ``revision``. This affects the whole store, regardless of namespace.
 
         Args:
             revision: The oldest revision that stays readable.
-            physical: Wait until the space is free.
+            physical: Wait until the old revisions are physically removed.
             timeout: Deadline in seconds.
 
         Raises:
-            CompactedError: it was compacted to there already.
+            CompactedError: the revision has already been compacted.
         """
         run(self._inner.compact(revision, physical=physical, timeout=timeout))
 
@@ -329,25 +329,25 @@ class Client(BlockingProxy):
         deletes: bool = True,
         progress: bool = False,
     ) -> Watcher:
-        """Follow the changes of a key or a range.
+        """Watch a key or a range for changes.
 
-        The watch survives lost connections and failovers: it resumes after the last event it delivered, with no gap and
-        nothing twice.
+        The watch survives disconnects and failovers. It resumes after the last delivered event, with no gaps or
+        duplicates.
 
         Args:
             key: The key, prefix or start of the range.
-            prefix: All keys that begin with ``key``.
-            range_end: The first key that no longer belongs to the range.
-            from_key: All keys from ``key`` on.
-            start_revision: The first revision wanted; 0 for changes from now on.
-            previous: Carry in each event what was there before.
-            puts: Tell writes.
-            deletes: Tell deletions.
-            progress: Let an idle watch keep up with the store's revision, so that compaction does not catch it.
+            prefix: Match all keys that start with ``key``.
+            range_end: The exclusive end of the range.
+            from_key: Match all keys greater than or equal to ``key``.
+            start_revision: The first revision to deliver, or 0 to start from now.
+            previous: Include the previous key-value in each event.
+            puts: Deliver put events.
+            deletes: Deliver delete events.
+            progress: Request progress notifications, so that an idle watch does not fall behind compaction.
 
         Returns:
-            An iterator of :class:`~recipes.client.types.WatchEvent`. Reading it raises
-            :class:`~recipes.errors.CompactedError` when history it needs was compacted.
+            An iterator of :class:`~recipes.client.types.WatchEvent`. Iterating raises
+            :class:`~recipes.errors.CompactedError` if undelivered events were compacted.
         """
         return cast(
             "Watcher",
@@ -368,23 +368,23 @@ class Client(BlockingProxy):
         )
 
     def grant_lease(self, ttl: int | timedelta, *, lease_id: int = 0, timeout: float | timedelta | None = None) -> int:
-        """Make a lease that nobody keeps alive; see :class:`~recipes.client.session.Session` for one that is.
+        """Grant a lease without keeping it alive. Use :class:`~recipes.client.session.Session` for automatic renewal.
 
         Args:
-            ttl: Seconds it lives.
-            lease_id: Its id; the server chooses one when 0.
+            ttl: The time to live, in seconds.
+            lease_id: The lease ID, or 0 to let the server choose.
             timeout: Deadline in seconds.
 
         Returns:
-            The lease's id.
+            The lease ID.
         """
         return run(self._inner.grant_lease(ttl, lease_id=lease_id, timeout=timeout))
 
     def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
-        """End a lease now; its keys are deleted.
+        """Revoke a lease, which deletes its keys.
 
         Raises:
-            LeaseNotFoundError: there is no such lease (any more).
+            LeaseNotFoundError: the lease does not exist.
         """
         run(self._inner.revoke_lease(lease, timeout=timeout))
 
@@ -392,27 +392,27 @@ class Client(BlockingProxy):
         """Renew a lease once.
 
         Returns:
-            The seconds it lives from now.
+            The new TTL, in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
+            LeaseNotFoundError: the lease does not exist.
         """
         return run(self._inner.keep_lease_alive(lease, timeout=timeout))
 
     def lease_ttl(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
-        """Return the seconds a lease has left.
+        """Return a lease's remaining TTL, in seconds.
 
         Raises:
-            LeaseNotFoundError: the lease is gone.
+            LeaseNotFoundError: the lease does not exist.
         """
         return run(self._inner.lease_ttl(lease, timeout=timeout))
 
     def leases(self, *, timeout: float | timedelta | None = None) -> tuple[int, ...]:
-        """Return the ids of all leases of the store."""
+        """Return the IDs of all leases in the store."""
         return run(self._inner.leases(timeout=timeout))
 
     def close(self) -> None:
-        """Close the connection, end the watches; sessions that are still open are left to expire."""
+        """Close the connection and all watches. Sessions that are still open are left to expire."""
         run(self._inner.close())
 
     def __enter__(self) -> Client:

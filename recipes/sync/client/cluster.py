@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Cluster(BlockingProxy):
-    """Reads and changes the membership; made by ``client.cluster``.
+    """The cluster membership API, available as ``client.cluster``.
 
-    One change at a time, by the book: a new member is added first and started then; as a learner it cannot slow the
-    others down until it has caught up and is promoted.
+    Make one change at a time, and add a new member before starting it. Adding it as a learner keeps it from slowing
+    down the cluster until it has caught up and is promoted.
     """
 
     _inner: source.Cluster
@@ -30,28 +30,28 @@ class Cluster(BlockingProxy):
     def add_member(
         self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: float | timedelta | None = None
     ) -> Member:
-        """Add a member; start it afterwards, with ``--initial-cluster-state existing``.
+        """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
 
         Args:
-            peer_urls: Where the others will reach it.
-            learner: Add it without a vote; :meth:`promote_member` gives it one.
+            peer_urls: The new member's peer URLs.
+            learner: Add it as a non-voting learner; see :meth:`promote_member`.
             timeout: Deadline in seconds.
 
         Returns:
-            The member, with the id it was given.
+            The new member, with its assigned ID.
         """
         return run(self._inner.add_member(peer_urls, learner=learner, timeout=timeout))
 
     def remove_member(self, member: int | Member, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
-        """Remove a member for good, and return the members that are left."""
+        """Remove a member permanently and return the remaining members."""
         return run(self._inner.remove_member(member, timeout=timeout))
 
     def update_member(
         self, member: int | Member, peer_urls: str | Sequence[str], *, timeout: float | timedelta | None = None
     ) -> tuple[Member, ...]:
-        """Change where the others reach a member, and return the members."""
+        """Update a member's peer URLs and return all members."""
         return run(self._inner.update_member(member, peer_urls, timeout=timeout))
 
     def promote_member(self, member: int | Member, *, timeout: float | timedelta | None = None) -> tuple[Member, ...]:
-        """Give a learner that has caught up its vote, and return the members."""
+        """Promote a learner that has caught up to a voting member, and return all members."""
         return run(self._inner.promote_member(member, timeout=timeout))

@@ -16,67 +16,67 @@ if TYPE_CHECKING:
 
 
 class Maintenance(BlockingProxy):
-    """Status, defragmentation, snapshots, alarms, the leader's place; made by ``client.maintenance``."""
+    """Status, defragmentation, snapshots, alarms and leadership transfer, available as ``client.maintenance``."""
 
     _inner: source.Maintenance
 
     def status(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> MemberStatus:
-        """Return the state of a member."""
+        """Return a member's status."""
         return run(self._inner.status(endpoint, timeout=timeout))
 
     def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
-        """Give free space in a member's data back to the disk. The member may not answer others meanwhile."""
+        """Release a member's unused database space to the file system. The member may not serve requests meanwhile."""
         run(self._inner.defragment(endpoint, timeout=timeout))
 
     def hash_kv(
         self, endpoint: str | None = None, *, revision: int = 0, timeout: float | timedelta | None = None
     ) -> KvHash:
-        """Return a member's hash over its key-values, to compare members with.
+        """Return a hash of a member's key-values, for comparison with other members.
 
         Args:
             endpoint: The member.
-            revision: Up to this revision; its newest when 0.
+            revision: The last revision to include, or 0 for the latest.
             timeout: Deadline in seconds.
         """
         return run(self._inner.hash_kv(endpoint, revision=revision, timeout=timeout))
 
     def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
-        """Save a copy of a member's data.
+        """Save a snapshot of a member's data to a file.
 
-        The file appears under its name when it is whole, checked and on disk; until then it is ``<path>.part``. Only
-        its owner can read it, since it holds everything.
+        The snapshot is written to ``<path>.part`` and renamed once it is complete, verified and synced. The file is
+        readable only by its owner, since it contains all data.
 
         Args:
-            path: The file; one that exists is replaced.
+            path: The destination. An existing file is replaced.
             endpoint: The member.
 
         Returns:
             The file's size in bytes.
 
         Raises:
-            ClientError: the member failed, or what came was damaged; nothing is left behind.
+            ClientError: the member failed, or the snapshot was corrupt. No file is left behind.
             OSError: the file could not be written.
         """
         return run(self._inner.save_snapshot(path, endpoint))
 
     def alarms(self, *, timeout: float | timedelta | None = None) -> tuple[Alarm, ...]:
-        """Return the alarms that are on."""
+        """Return the active alarms."""
         return run(self._inner.alarms(timeout=timeout))
 
     def disarm(self, alarm: Alarm, *, timeout: float | timedelta | None = None) -> None:
-        """Switch an alarm off, after its cause was removed."""
+        """Deactivate an alarm. Fix its cause first."""
         run(self._inner.disarm(alarm, timeout=timeout))
 
     def move_leader(self, member: int | Member, *, timeout: float | timedelta | None = None) -> None:
-        """Have another member lead.
+        """Transfer leadership to another member.
 
-        Only the leader can do that; it is looked for among the client's endpoints.
+        The request must go to the leader, so the leader must be one of the client's endpoints.
 
         Args:
-            member: Who is to lead.
-            timeout: Deadline of each call in seconds.
+            member: The new leader.
+            timeout: Deadline for each request, in seconds.
 
         Raises:
-            UnavailableError: the leader is at none of the endpoints, or there is none.
+            UnavailableError: there is no leader, or it is not among the endpoints.
         """
         run(self._inner.move_leader(member, timeout=timeout))

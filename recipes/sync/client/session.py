@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.client import session as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Event, call, inner_client, run, telling
+from recipes.sync.bridge import Event, as_listener, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,8 +23,8 @@ class Session(Openable):
 
     Args:
         client: The client.
-        ttl: Seconds the lease outlives its last renewal; whole seconds, 2 at least.
-        tied_to_loop: Renew on the application's loop instead of a thread.
+        ttl: Whole seconds that the lease lives after its last renewal; at least 2.
+        tied_to_loop: Renew on the application's event loop instead of a separate thread.
 
     Attributes:
         lost: Set when the session is lost or closed.
@@ -47,7 +47,7 @@ class Session(Openable):
 
     @property
     def ttl(self) -> int:
-        """Seconds the lease outlives its last renewal; whole seconds, 2 at least."""
+        """Whole seconds that the lease lives after its last renewal; at least 2."""
         return self._inner.ttl
 
     @property
@@ -66,24 +66,24 @@ class Session(Openable):
 
     @property
     def state(self) -> SessionState:
-        """The state at this moment."""
+        """The session's current state."""
         return self._inner.state
 
     @property
     def remaining(self) -> float:
-        """Seconds for which the session surely lives if no renewal comes; 0 when lost."""
+        """Seconds that the session is guaranteed to live without another renewal; 0 if lost."""
         return self._inner.remaining
 
     def check(self) -> None:
-        """Raise if the session is lost.
+        """Check that the session is still alive.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: the session is lost.
         """
         self._inner.check()
 
     def probe(self) -> None:
-        """Renew at once, and so learn soon whether the lease still lives; for when something casts doubt on it."""
+        """Trigger an immediate renewal, to find out quickly whether the lease still exists."""
         call(self._inner.probe)
 
     def lost_error(self) -> SessionLostError:
@@ -91,31 +91,31 @@ class Session(Openable):
         return self._inner.lost_error()
 
     def add_listener(self, listener: Callable[[SessionState], object]) -> None:
-        """Have ``listener(state)`` called at each change of state.
+        """Call ``listener(state)`` after each state change.
 
-        It must not block; an ``def`` is run as a thread.
+        The listener must not block.
         """
-        call(self._inner.add_listener, telling(listener))
+        call(self._inner.add_listener, as_listener(listener))
 
     def remove_listener(self, listener: Callable[[SessionState], object]) -> None:
-        """Stop calling a listener."""
-        call(self._inner.remove_listener, telling(listener))
+        """Remove a listener."""
+        call(self._inner.remove_listener, as_listener(listener))
 
     def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Grant the lease and begin to keep it alive. Cancelling leaves no lease behind.
+        """Grant the lease and start keeping it alive. Cancelling the call leaves no lease behind.
 
         Args:
-            timeout: Seconds to try; the client's default when None.
+            timeout: Seconds to keep retrying. Defaults to the client's timeout.
 
         Raises:
-            ClientError: no lease could be had.
+            ClientError: the lease could not be granted.
         """
         return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
-        """Revoke the lease: everything it keeps is deleted at once. May be called again; survives cancellation.
+        """Revoke the lease, which deletes all its keys immediately. Idempotent, and completes even if cancelled.
 
-        While the servers are away this returns after the client's timeout, or soon after a cancellation. The lease is
-        then revoked in the background for as long as the client is open, and ends with its ttl otherwise.
+        If the cluster is unreachable, this returns after the client's timeout, or promptly if cancelled. The revocation
+        is then retried in the background while the client is open; failing that, the lease expires.
         """
         run(self._inner.close())

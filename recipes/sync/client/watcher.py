@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 class Watcher(Reader):
-    """Events of a key or range, one at a time: an iterator, made by ``Client.watch``.
+    """An iterator over the events of a key or range, returned by ``Client.watch``.
 
-    It runs from the moment it is made. Close it, or use ``with``, when you stop before its end; dropping it has
-    the same effect. It ends only by :meth:`close` or an error; outages are waited out.
+    The watch starts on creation and survives outages; it ends only on :meth:`close` or an error. To stop it, call
+    :meth:`close`, use ``with``, or drop the reference.
 
     ::
 
@@ -31,29 +31,29 @@ class Watcher(Reader):
     _inner: source.Watcher
 
     def started(self) -> int:
-        """Wait until the watch runs, and return the revision above which every event will be delivered.
+        """Wait until the watch is established, and return the revision after which every event will be delivered.
 
         Raises:
-            CompactedError: its start was compacted.
-            ClientError: the server refused the watch, or it was closed.
+            CompactedError: the start revision has been compacted.
+            ClientError: the server rejected the watch, or the watcher was closed.
             ForkedError: the watch was opened before this process was forked.
         """
         return run(self._inner.started())
 
     @property
     def interrupted(self) -> bool:
-        """Whether the connection is down at present; events come when it is back."""
+        """Whether the connection is currently down. Events resume when it is restored."""
         return call(lambda: self._inner.interrupted)
 
     def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait, or None to wait forever.
 
         Raises:
-            TimeoutError: there was none in time; the watch goes on.
-            CompactedError: events were missed because history was compacted; read anew and watch from there.
+            TimeoutError: no event arrived in time; the watch stays open.
+            CompactedError: undelivered events were compacted; read the current state and watch from there.
             ForkedError: the watch was opened before this process was forked.
             StopIteration: the watcher was closed.
         """
@@ -63,11 +63,11 @@ class Watcher(Reader):
         return advance(self._inner)
 
     def rest(self, revision: int) -> list[WatchEvent]:
-        """Return the events of a revision that were not read yet, without waiting: they arrive together."""
+        """Return the unread events of a revision without waiting. All events of a revision arrive together."""
         return call(self._inner.rest, revision)
 
     def close(self) -> None:
-        """End the watch; a reader waiting for an event sees its end. May be called again."""
+        """Close the watch; a waiting reader stops iterating. Idempotent."""
         call(self._inner.close)
 
     def __enter__(self) -> Self:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic
 from recipes.config import hot_config as source
 from recipes.config.binding import Model
 from recipes.config.hot_config import RESYNC_SECONDS
-from recipes.sync.bridge import answering, call, inner_client, registering, run, telling, working
+from recipes.sync.bridge import as_handler, as_inline, as_listener, call, inner_client, registering, run
 from recipes.sync.config.reloader import Reloader
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         Raises:
             TimeoutError: The condition was not met in time.
         """
-        return run(self._inner.wait_for(answering(condition), timeout=timeout))
+        return run(self._inner.wait_for(as_inline(condition), timeout=timeout))
 
     def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
         """Wait until at least ``count`` configurations have been rejected, and return the last error."""
@@ -156,11 +156,11 @@ class HotConfig(Reloader[Model], Generic[Model]):
         Raises:
             ValueError: The model has no such field.
         """
-        return registering(call(self._inner.on_change, field), working)
+        return registering(call(self._inner.on_change, field), as_handler)
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""
-        call(self._inner.on_invalid, telling(callback))
+        call(self._inner.on_invalid, as_listener(callback))
         return callback
 
     def publish(

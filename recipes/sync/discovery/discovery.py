@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.discovery import discovery as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Within, answering, call, inner_client, run, telling
+from recipes.sync.bridge import Within, as_inline, as_listener, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
 
 
 class Discovery(Openable):
-    """The live instances of a service; made by ``Registry.discover``.
+    """A live view of a service's instances, with client-side load balancing. Created by ``Registry.discover``.
 
     Args:
         client: The client.
-        service: The service's name.
-        strategy: How :meth:`pick` chooses.
-        tags: Only instances that have all of these.
-        ejection: When an instance whose calls fail is left out for a while; never when None.
-        cache: A file that keeps the view.
-        wait: Whether opening the view fails when no server can be reached and there is no cache.
-        format: How records are written.
+        service: The service name.
+        strategy: The load-balancing strategy used by :meth:`pick`.
+        tags: Include only instances that have all of these tags.
+        ejection: The policy for temporarily ejecting failing instances. None disables ejection.
+        cache: Path of a file in which to cache the view.
+        wait: If True, opening fails when the cluster is unreachable and there is no cache.
+        format: The record format.
 
     Attributes:
-        service: The service's name.
-        invalid_records: How many records could not be read.
+        service: The service name.
+        invalid_records: The number of records that could not be decoded.
 
     ::
 
@@ -72,22 +72,22 @@ class Discovery(Openable):
 
     @property
     def service(self) -> str:
-        """The service's name."""
+        """The service name."""
         return self._inner.service
 
     @property
     def invalid_records(self) -> int:
-        """How many records could not be read."""
+        """The number of records that could not be decoded."""
         return self._inner.invalid_records
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """All known instances, ordered by id, whatever their status."""
+        """All known instances regardless of status, sorted by ID."""
         return call(lambda: self._inner.instances)
 
     @property
     def available(self) -> tuple[Instance, ...]:
-        """The instances that want calls, ordered by id."""
+        """The instances with status ``up``, sorted by ID."""
         return call(lambda: self._inner.available)
 
     @property
@@ -97,73 +97,75 @@ class Discovery(Openable):
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the view lost contact with the cluster, or 0 while connected."""
         return call(lambda: self._inner.stale_seconds)
 
     def pick(self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()) -> Instance:
-        """Choose an instance for a call.
+        """Select an instance for a call.
 
         Args:
-            strategy: Choose by this one instead of the view's.
-            key: What the call is about, for :class:`~recipes.discovery.load_balancing.Rendezvous`.
-            tags: Only among the instances that have all of these.
+            strategy: Overrides the view's strategy for this call.
+            key: The routing key for :class:`~recipes.discovery.load_balancing.Rendezvous`.
+            tags: Consider only instances that have all of these tags.
 
         Raises:
-            NoInstanceError: no instance wants calls.
+            NoInstanceError: No matching instance is up.
         """
         return call(self._inner.pick, strategy=strategy, key=key, tags=tags)
 
     def borrow(
         self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()
     ) -> Within[Instance]:
-        """Choose an instance, count it as busy during the body, and report how it went.
+        """Select an instance, count the block as an in-flight call to it, and record the outcome.
 
-        The arguments are those of :meth:`pick`.
+        Takes the same arguments as :meth:`pick`.
 
         Raises:
-            NoInstanceError: no instance wants calls.
+            NoInstanceError: No matching instance is up.
         """
         return Within(call(self._inner.borrow, strategy=strategy, key=key, tags=tags))
 
     def report(self, instance: Instance, *, failed: bool) -> None:
-        """Tell how a call went, for those who do not use :meth:`borrow`; matters with ``ejection``.
+        """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
 
         Args:
-            instance: Whom it went to.
-            failed: Whether the instance is to blame.
+            instance: The instance that was called.
+            failed: Whether the call failed because of the instance.
         """
         call(self._inner.report, instance, failed=failed)
 
     def wait_for(
         self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | timedelta | None = None
     ) -> Discovery:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition is true. It is evaluated after every change.
 
         Args:
-            condition: What to wait for; by default that an instance wants calls.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate on the view. By default, waits until an instance is up.
+            timeout: Seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: it did not come true in time.
+            TimeoutError: The condition was not met in time.
         """
         return cast(
             "Discovery",
-            self._wrap(run(self._inner.wait_for(None if condition is None else answering(condition), timeout=timeout))),
+            self._wrap(run(self._inner.wait_for(None if condition is None else as_inline(condition), timeout=timeout))),
         )
 
     def on_change(self, listener: Callable[[InstanceChange], object]) -> Callable[[InstanceChange], object]:
-        """Have ``listener(change)`` called at each change; usable as a decorator. It must not block."""
-        call(self._inner.on_change, telling(listener))
+        """Register ``listener(change)`` to run on the event loop for each change. Usable as a decorator; must not
+        block.
+        """
+        call(self._inner.on_change, as_listener(listener))
         return listener
 
     def open(self) -> Self:
-        """List the instances and begin to follow.
+        """List the instances and start watching for changes.
 
         Raises:
-            ClientError: the servers could not be asked, and there is no cache to begin with.
+            ClientError: The initial read failed and there is no cache.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Stop following."""
+        """Stop watching."""
         run(self._inner.close())

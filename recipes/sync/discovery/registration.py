@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes.discovery import registration as source
 from recipes.discovery.health_check import CHECK_FAILURES
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import call, inner_client, run, working
+from recipes.sync.bridge import as_handler, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class Registration(Openable):
-    """One instance, kept registered until closed; made by ``Registry.register``.
+    """Keeps a service instance registered until closed. Created by ``Registry.register``.
 
     Attributes:
-        registrations: How many times the record was written.
+        registrations: The number of times the record has been written.
     """
 
     _inner: source.Registration
@@ -50,7 +50,7 @@ class Registration(Openable):
             instance,
             ttl,
             format,
-            None if check is None else working(check),
+            None if check is None else as_handler(check),
             check_interval,
             wait=wait,
             drain=drain,
@@ -60,27 +60,27 @@ class Registration(Openable):
 
     @property
     def registrations(self) -> int:
-        """How many times the record was written."""
+        """The number of times the record has been written."""
         return self._inner.registrations
 
     @property
     def instance(self) -> Instance:
-        """The record as it is meant to be, with what was asked of the instance from outside."""
+        """The desired record, including any status override requested by an operator."""
         return call(lambda: self._inner.instance)
 
     @property
     def state(self) -> RegistrationState:
-        """Whether others can find the instance, as far as this process knows."""
+        """The state of the registration, as far as this process knows."""
         return call(lambda: self._inner.state)
 
     @property
     def session(self) -> Session | None:
-        """The session that keeps the record now, None between two and while the health check fails."""
+        """The session that holds the record. None between sessions and while the instance is unhealthy."""
         return cast("Session | None", self._wrap(call(lambda: self._inner.session)))
 
     @property
     def healthy(self) -> bool:
-        """Whether the health check lets the instance be registered; true when there is none."""
+        """Whether the instance is healthy. Always True without a health check."""
         return call(lambda: self._inner.healthy)
 
     def update(
@@ -94,15 +94,15 @@ class Registration(Openable):
         status: Status | str | None = None,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Change parts of the record, and wait until it is stored.
+        """Update fields of the record and wait until it is stored. Omitted fields are unchanged.
 
         Args:
-            address: A new address; likewise the others.
-            timeout: Seconds to wait; for ever when None. The change stays wished for when they pass.
+            address: The new address. The other fields are as in ``Registry.register``.
+            timeout: Seconds to wait. None waits forever. After a timeout the update is still retried in the background.
 
         Raises:
-            TimeoutError: the servers could not be told in time.
-            ForkedError: the registration was opened before a fork.
+            TimeoutError: The record was not stored in time.
+            ForkedError: The registration was opened before a fork.
         """
         run(
             self._inner.update(
@@ -120,34 +120,34 @@ class Registration(Openable):
         """Wait until the current record is stored under a live session.
 
         Raises:
-            TimeoutError: it was not in time.
-            ForkedError: the registration was opened before a fork.
+            TimeoutError: The record was not stored in time.
+            ForkedError: The registration was opened before a fork.
         """
         run(self._inner.registered(timeout=timeout))
 
     def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Register, and wait until the record is stored.
+        """Register the instance and wait until the record is stored.
 
-        With a health check that does not pass yet, or with ``wait=False``, return before: :meth:`registered` waits.
+        Returns early with ``wait=False`` or if the health check does not pass yet. Use :meth:`registered` to wait.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. None waits forever.
 
         Raises:
-            TimeoutError: it was not in time; nothing is left behind.
-            ClientError: the servers refused, or none could be reached.
+            TimeoutError: The record was not stored in time. Nothing is left registered.
+            ClientError: The cluster rejected the request or is unreachable.
         """
         return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def __await__(self) -> Generator[object, None, Self]:
-        """``registry.register(...)`` opens it."""
+        """Support ``registry.register(...)`` as a shorthand for :meth:`open`."""
         return cast("Generator[object, None, Self]", self._wrap(call(self._inner.__await__)))
 
     def close(self) -> None:
-        """Take the record out, after marking it as draining for the time given as ``drain``.
+        """Deregister the instance, after marking it as draining for ``drain`` seconds.
 
-        A cancellation ends the draining, and then the record goes. While no server can be reached this takes no longer
-        than the client's timeout, and the record ends with its lease. In a forked child this does nothing: the record
-        is the parent's.
+        Cancellation cuts the draining short but still deletes the record. If the cluster is unreachable, this returns
+        within the client's timeout and the record expires with its lease. In a forked child it does nothing, because
+        the record belongs to the parent.
         """
         run(self._inner.close())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.instance import Status
 from recipes.discovery import registry as source
 from recipes.discovery.health_check import CHECK_FAILURES
-from recipes.sync.bridge import BlockingProxy, call, inner_client, working
+from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 
 class Registry(BlockingProxy):
-    """Registers and finds services.
+    """A service registry: registers instances and discovers services.
 
     Args:
-        client: The client; services are below its namespace.
-        format: How records are written: ``native``, ``grpc-naming`` for Go's gRPC resolver, ``skydns`` for CoreDNS, or
-            a :class:`~recipes.formats.Format`.
+        client: The client. Records are stored under its namespace.
+        format: The record format: ``native``, ``grpc-naming`` for Go's gRPC resolver, ``skydns`` for CoreDNS, or a
+            :class:`~recipes.formats.Format`.
     """
 
     _inner: source.Registry
@@ -53,31 +53,31 @@ class Registry(BlockingProxy):
         wait: bool = True,
         drain: float | timedelta = 0.0,
     ) -> Registration:
-        """Return a registration, which registers the instance once it is entered: ``with`` it.
+        """Return a registration for a service instance. Use it with ``with``.
 
-        ``open()`` and ``close()`` do the same as entering and leaving.
+        Alternatively, call ``open()`` and ``close()``.
 
         Args:
-            service: The service's name.
-            address: Where the instance is.
-            instance_id: Its id; a random one by default. The same id replaces the earlier record; so processes that
-                share a port share a record if each gives the address as id, and when the one that keeps it ends,
-                another does. For ``skydns`` it becomes part of a domain name, in small letters.
-            metadata: Texts about it.
-            weight: Its share of calls.
-            tags: Words to choose it by.
-            version: The version of its software.
-            status: Whether it wants calls.
-            ttl: Seconds after which it is taken out when its process dies.
-            check: A function that returns whether the instance can do its work. The instance is registered
-                only while that is so. The start does not wait for the first success, so the check may call the
-                program's own address.
-            check_interval: Seconds between two checks, and the most that one may take; a third of ``ttl`` by default.
-            check_failures: How many checks fail in a row before the instance is taken out.
-            wait: Whether entering waits until the servers have the record, and fails when none can be reached. With
-                False the program starts at once, and is registered as soon as that is possible.
-            drain: Seconds for which the instance is marked as draining when it is left, before its record goes: so that
-                clients stop choosing it while it can still answer.
+            service: The service name.
+            address: The instance's network address.
+            instance_id: Defaults to a random ID. Reusing an ID replaces the earlier record. Processes that share a port
+                can share a record by passing the address as ID; if its owner exits, another takes over. With ``skydns``
+                the ID is lowercased and becomes part of a domain name.
+            metadata: Key-value labels.
+            weight: Relative load-balancing weight.
+            tags: Tags that clients can filter by.
+            version: The software version.
+            status: ``up``, ``draining`` or ``down``.
+            ttl: Seconds until the record expires after the process dies.
+            check: A function that returns whether the instance is healthy. The instance is registered only
+                while healthy. Startup does not wait for the first success, so the check may call the application's own
+                address.
+            check_interval: Seconds between checks; also the timeout of each check. Defaults to a third of ``ttl``.
+            check_failures: Consecutive failed checks before the instance is deregistered.
+            wait: If True, entering waits until the record is stored, and fails if the cluster is unreachable. If False,
+                entering returns immediately and the instance is registered in the background.
+            drain: Seconds to mark the instance as draining on exit before deleting its record, so that clients stop
+                selecting it while it can still respond.
 
         ::
 
@@ -98,7 +98,7 @@ class Registry(BlockingProxy):
                     version=version,
                     status=status,
                     ttl=ttl,
-                    check=None if check is None else working(check),
+                    check=None if check is None else as_handler(check),
                     check_interval=check_interval,
                     check_failures=check_failures,
                     wait=wait,
@@ -117,16 +117,16 @@ class Registry(BlockingProxy):
         cache: str | Path | None = None,
         wait: bool = True,
     ) -> Discovery:
-        """Return a view of a service's instances: ``with`` it.
+        """Return a live view of a service's instances. Use it with ``with``.
 
         Args:
-            service: The service's name.
-            strategy: How ``pick()`` chooses; :class:`~recipes.discovery.load_balancing.RoundRobin` by default.
-            tags: Only instances that have all of these.
-            ejection: When an instance that fails is left out for a while.
-            cache: A file that keeps the view, so that it can be opened while no server can be reached.
-            wait: Whether opening the view fails when no server can be reached and there is no cache. With False the
-                view begins empty then, and fills as soon as a server answers.
+            service: The service name.
+            strategy: The strategy for ``pick()``. Defaults to :class:`~recipes.discovery.load_balancing.RoundRobin`.
+            tags: Include only instances that have all of these tags.
+            ejection: The policy for temporarily ejecting failing instances.
+            cache: Path of a cache file, which lets the view open while the cluster is unreachable.
+            wait: If True, opening fails when the cluster is unreachable and there is no cache. If False, the view
+                starts empty in that case and fills once a server responds.
         """
         return cast(
             "Discovery",

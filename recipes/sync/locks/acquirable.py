@@ -14,18 +14,18 @@ if TYPE_CHECKING:
 
 
 class Acquirable(BlockingProxy, Generic[H]):
-    """What :class:`~recipes.locks.lock.Lock`, the sides of :class:`~recipes.locks.rwlock.RWLock`,
-    :class:`~recipes.locks.semaphore.Semaphore` and :class:`~recipes.locks.multilock.MultiLock` have in common.
+    """Base class of :class:`~recipes.locks.lock.Lock`, both sides of :class:`~recipes.locks.rwlock.RWLock`,
+    :class:`~recipes.locks.semaphore.Semaphore` and :class:`~recipes.locks.multilock.MultiLock`.
 
-    Tasks may share an object: each acquires for itself, and waits for the others. A thread that has acquired it must
-    release it before it acquires it again, at the end of the queue, with a new token.
+    Tasks may share one object; each acquires separately and waits for the others. A thread must release before it
+    acquires again. It then rejoins at the end of the queue and gets a new fencing token.
     """
 
     _inner: source.Acquirable[Any]
 
     @property
     def held(self) -> H | None:
-        """What is held now: by the calling thread, else by the last that acquired it; None when nothing is."""
+        """The calling thread's handle, or else that of the most recent holder; None if not held."""
         return cast("H | None", self._wrap(self._inner.held))
 
     @overload
@@ -39,41 +39,42 @@ class Acquirable(BlockingProxy, Generic[H]):
     def acquire(
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H | None:
-        """Acquire, first come, first served: wait in line until it is the caller's turn.
+        """Acquire, waiting in FIFO order.
 
         Args:
-            blocking: False, or 0, not to wait at all, as :meth:`try_acquire`: the result is None when it is not free.
-                Another number is taken for ``timeout``.
-            timeout: Seconds to wait, also while the servers are away; for ever when None, also if the object has a
-                timeout, which is for ``with``. Then only the first contact is limited, by the client's timeout.
+            blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Any other
+                number is treated as ``timeout``.
+            timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
+                first contact with the cluster. The constructor's timeout applies only to ``with``.
 
         Raises:
-            AcquireTimeoutError: the time passed. Its place in the queue is given up, at once or, if the servers do not
-                answer, in the background.
-            AcquireUnavailableError: its subclass, if the cause was an outage and not contention.
-            SessionLostError: the session ended while waiting.
-            ClientError: the servers refused, or could not be reached.
-            RuntimeError: the calling thread has it already.
+            AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if
+                the cluster is unreachable.
+            AcquireUnavailableError: a subclass of the above, raised if the cause was an outage and not contention.
+            SessionLostError: the session was lost while waiting.
+            ClientError: the cluster rejected the request or was unreachable.
+            RuntimeError: the calling thread is already a holder.
         """
         return cast("H | None", self._wrap(run(self._inner.acquire(blocking, timeout))))
 
     def try_acquire(self) -> H | None:
-        """Acquire if that needs no waiting; return None if it does.
+        """Acquire without waiting; return None if unavailable.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; nothing is left in the queue.
-            ClientError: the servers refused, or could not be reached.
+            OutcomeUnknownError: the response was lost. No key is left in the queue.
+            ClientError: the cluster rejected the request or was unreachable.
         """
         return cast("H | None", self._wrap(run(self._inner.try_acquire())))
 
     def release(self) -> bool:
-        """Release what is held.
+        """Release the lock or permit.
 
-        A cancelled call releases too. The call takes no longer than the client's timeout: while the servers are away,
-        releasing goes on in the background for as long as the client is open; otherwise the hold ends with its ttl.
+        The release completes even if the call is cancelled. The call returns within the client's timeout. If the
+        cluster is unreachable, the release is retried in the background while the client is open; failing that, the key
+        expires with its TTL.
 
         Returns:
-            Whether it was held until now; False when it had been lost.
+            True if it was still held, False if it had been lost.
 
         Raises:
             NotHeldError: it is not held.

@@ -21,37 +21,37 @@ if TYPE_CHECKING:
 
 
 class Leadership(Held):
-    """A leadership that is held; made by :class:`Election`."""
+    """The handle of an elected leader, returned by :class:`Election`."""
 
     _inner: source.Leadership
 
     def proclaim(self, value: Storable) -> None:
-        """Change what the leader proclaims; the leadership goes on.
+        """Update the leader's value without a new election.
 
         Raises:
-            NotLeaderError: it does not lead any more.
-            OutcomeUnknownError: the answer was lost.
+            NotLeaderError: this candidate is no longer the leader.
+            OutcomeUnknownError: the response was lost.
         """
         run(self._inner.proclaim(to_value(value)))
 
     def resign(self) -> bool:
-        """Give the leadership up. Runs to its end despite cancellation; may be called again.
+        """Give up leadership. Idempotent, and completes even if cancelled.
 
         Returns:
-            Whether it led until now; False when the leadership had been lost.
+            True if this candidate was still the leader, False if leadership had been lost.
         """
         return run(self._inner.resign())
 
 
 class Election(BlockingProxy):
-    """An election for a name.
+    """A leader election on a name.
 
     Args:
         client: The client.
-        name: What is led, below the client's namespace.
-        ttl: Seconds after which another candidate leads when this process dies; for sessions of the election's own.
-        session: A session to stand with, instead of one for each campaign.
-        on_lost: What a loss does to the body of ``with election.lead(...)``: ``"cancel"`` or ``"event"``.
+        name: The election's name, relative to the client's namespace.
+        ttl: Seconds until another candidate takes over if this process dies. Ignored if ``session`` is given.
+        session: The session to campaign with. Defaults to a new session for each campaign.
+        on_lost: How losing leadership affects the ``with election.lead(...)`` body: ``"cancel"`` or ``"event"``.
 
     ::
 
@@ -60,7 +60,7 @@ class Election(BlockingProxy):
             kv.txn(when=[leadership.guard()], then=[Put("report", "...")])
 
         for leader in election.observe():
-            print(leader.text if leader else "nobody leads")
+            print(leader.text if leader else "no leader")
     """
 
     _inner: source.Election
@@ -85,20 +85,20 @@ class Election(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """What is led, below the client's namespace."""
+        """The election's name, relative to the client's namespace."""
         return self._inner.name
 
     def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
-        """Stand for election and wait to be elected.
+        """Campaign and wait until elected.
 
         Args:
-            value: What to proclaim; host and process id by default.
-            timeout: Seconds to wait; for ever when None.
+            value: The value to proclaim. Defaults to the host name and process ID.
+            timeout: Seconds to wait, or None to wait forever.
 
         Raises:
-            AcquireTimeoutError: the time passed. The candidacy is withdrawn.
-            SessionLostError: the session ended; a candidate without one stands no longer.
-            ClientError: the servers refused.
+            AcquireTimeoutError: the timeout expired. The candidacy is withdrawn.
+            SessionLostError: the session was lost, which ends the candidacy.
+            ClientError: the server rejected the request.
         """
         return cast(
             "Leadership",
@@ -116,14 +116,14 @@ class Election(BlockingProxy):
         )
 
     def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
-        """Return who leads now, None when nobody does."""
+        """Return the current leader, or None if there is none."""
         return run(self._inner.leader(timeout=timeout))
 
     def observe(self) -> Stream[Leader | None]:
-        """Follow who leads: yields the present leader, or None, at once, then each change and each proclamation.
+        """Yield the current leader or None immediately, then every leader change and proclamation.
 
-        Never yields an older leader after a newer one, unless the store was wiped or restored from a backup: then the
-        leaders of the store as it is now follow. A slow reader misses nothing but may lag behind.
+        Leaders are yielded in order. If the store is wiped or restored from a backup, the sequence continues with the
+        leaders of the new store. A slow reader may lag but misses nothing.
         """
         return Stream(self._inner.observe())
 

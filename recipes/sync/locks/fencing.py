@@ -14,41 +14,41 @@ if TYPE_CHECKING:
 
 
 class Held(BlockingProxy):
-    """What is held; made by a recipe.
+    """The handle of a held resource, returned by a recipe.
 
-    Without fencing no distributed lock excludes a holder that was paused: it wakes up, believes, and writes. Put
-    :meth:`guard` into the txns that write what the lock protects, or hand :attr:`fencing_token` to a store that refuses
-    smaller tokens than it has seen.
+    Without fencing, no distributed lock can stop a paused holder from resuming and writing after it has lost the lock.
+    Add :meth:`guard` to every txn that writes protected data, or pass :attr:`fencing_token` to an external store that
+    rejects tokens lower than the highest it has seen.
 
     Attributes:
-        session: What keeps it.
-        lost: Set when it is lost: the session ended, or somebody deleted its key.
+        session: The session that owns the key.
+        lost: Set when the session ends or another client deletes the key.
     """
 
     _inner: source.Held
 
     @property
     def session(self) -> Session:
-        """What keeps it."""
+        """The session that owns the key."""
         return cast("Session", self._wrap(self._inner.session))
 
     @property
     def lost(self) -> Event:
-        """Set when it is lost: the session ended, or somebody deleted its key."""
+        """Set when the session ends or another client deletes the key."""
         return cast("Event", self._wrap(self._inner.lost))
 
     @property
     def key(self) -> str:
-        """The key, below the client's namespace."""
+        """The key, relative to the client's namespace."""
         return self._inner.key
 
     @property
     def fencing_token(self) -> int:
-        """A number that grows with every holder: the create revision of the key."""
+        """The key's create revision, which increases with each new holder."""
         return self._inner.fencing_token
 
     def guard(self) -> Compare:
-        """Return the condition that this is still held; a txn with it does nothing once it is lost.
+        """Return a txn condition that is true only while the resource is still held.
 
         ::
 
@@ -57,10 +57,10 @@ class Held(BlockingProxy):
         return self._inner.guard()
 
     def check(self) -> None:
-        """Raise if it is lost.
+        """Check that the resource is still held.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: it was lost.
         """
         self._inner.check()
 

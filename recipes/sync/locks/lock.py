@@ -19,32 +19,32 @@ if TYPE_CHECKING:
 
 
 class HeldLock(Held):
-    """A lock that is held: its fencing token, its guard for txns, and the news of its loss."""
+    """The handle of a held lock: its fencing token, txn guard and ``lost`` event."""
 
     _inner: source.HeldLock
 
 
 class Lock(Acquirable[HeldLock]):
-    """A lock on a name.
+    """A fair distributed lock on a name.
 
-    Tasks may share an object: each acquires for itself and waits for the others. A thread that has the lock must
-    release it before it acquires it again, at the end of the queue, with a new token; see ``reentrant``.
+    Tasks may share one object; each acquires separately and waits for the others. Unless ``reentrant`` is set, a thread
+    must release before it acquires again. It then rejoins the end of the queue and gets a new fencing token.
 
     Args:
         client: The client.
-        name: What is locked, below the client's namespace.
-        ttl: Seconds after which others get the lock when this process dies; for a session of the lock's own.
-        session: A session to hold the lock with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``with``: ``"cancel"`` raises, at its end,
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the key for people who look; host and process id by default.
-        timeout: Seconds that ``with`` waits for the lock, also while the servers are away. When None it waits in
-            line for ever, and for the first contact with the servers as long as the client's timeout.
-        reentrant: The thread that holds it may acquire it again; it is released with the outermost.
+        name: The lock's name, relative to the client's namespace.
+        ttl: Seconds until the lock is freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the lock with. Defaults to a new session for each acquisition.
+        on_lost: How losing the lock affects the ``with`` body: ``"cancel"`` makes its exit raise
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the key to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``with`` waits for the lock, including outages. None waits forever, except that the
+            client's timeout limits the first contact with the cluster.
+        reentrant: Allow the holding thread to acquire again. The outermost release frees the lock.
 
-    Names form no tree: a lock "a" also waits for locks whose names begin with "a/", as with the other programs that
-    speak this layout. Do not put one lock's name below another's, nor any other leased key. Keys without a lease,
-    such as "a/status", are data and do not affect the lock.
+    Names must not nest: lock "a" also waits for locks whose names start with "a/", as in other clients that use this
+    layout. Do not put another lock or any other leased key under a lock's name. Keys without a lease, such as
+    "a/status", are data and do not affect the lock.
 
     ::
 
@@ -79,13 +79,13 @@ class Lock(Acquirable[HeldLock]):
 
     @property
     def name(self) -> str:
-        """What is locked, below the client's namespace."""
+        """The lock's name, relative to the client's namespace."""
         return self._inner.name
 
     def holder(self, *, timeout: float | timedelta | None = None) -> KeyValue | None:
-        """Return the key of who holds the lock now, whoever that is; its value is the owner's text, None when free."""
+        """Return the current holder's key, or None if the lock is free. The key's value is the holder's ``owner``."""
         return run(self._inner.holder(timeout=timeout))
 
     def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that wait, in the order in which they will get the lock."""
+        """Return the waiters' keys in queue order."""
         return run(self._inner.waiters(timeout=timeout))

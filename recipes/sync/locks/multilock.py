@@ -21,23 +21,23 @@ if TYPE_CHECKING:
 
 
 class HeldLocks(BlockingProxy):
-    """Locks that are held together: ``held["accounts/ada"]`` is one of them, iterating gives all, ordered by name.
+    """Locks that are held together. Index by name, as in ``held["accounts/ada"]``, or iterate in name order.
 
     Attributes:
-        session: What keeps them.
-        lost: Set when any of them is lost.
+        session: The session that owns the keys.
+        lost: Set when any of the locks is lost.
     """
 
     _inner: source.HeldLocks
 
     @property
     def session(self) -> Session:
-        """What keeps them."""
+        """The session that owns the keys."""
         return cast("Session", self._wrap(self._inner.session))
 
     @property
     def lost(self) -> Event:
-        """Set when any of them is lost."""
+        """Set when any of the locks is lost."""
         return cast("Event", self._wrap(self._inner.lost))
 
     def __getitem__(self, name: str | bytes) -> HeldLock:
@@ -50,7 +50,7 @@ class HeldLocks(BlockingProxy):
         return call(self._inner.__len__)
 
     def guards(self) -> list[Compare]:
-        """Return the conditions that all of them are still held, for a txn's ``when``.
+        """Return conditions for a txn's ``when`` that are true only while all the locks are held.
 
         ::
 
@@ -59,10 +59,10 @@ class HeldLocks(BlockingProxy):
         return self._inner.guards()
 
     def check(self) -> None:
-        """Raise if any is lost.
+        """Check that all the locks are still held.
 
         Raises:
-            SessionLostError: it is.
+            SessionLostError: a lock was lost.
         """
         self._inner.check()
 
@@ -74,17 +74,17 @@ class HeldLocks(BlockingProxy):
 class MultiLock(Acquirable[HeldLocks]):
     """Locks on several names, acquired together.
 
-    Tasks may share an object: each acquires all locks for itself and waits for the others.
+    Tasks may share one object; each acquires all the locks separately and waits for the others.
 
     Args:
         client: The client.
-        names: What is locked, below the client's namespace; in any order.
-        ttl: Seconds after which others get the locks when this process dies; for a session of its own.
-        session: A session to hold the locks with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What the loss of any does to the body of ``with``: ``"cancel"`` raises, at its end,
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the keys for people who look; host and process id by default.
-        timeout: Seconds that ``with`` waits for all of them; for ever when None.
+        names: The lock names, in any order, relative to the client's namespace.
+        ttl: Seconds until the locks are freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the locks with. Defaults to a new session for each acquisition.
+        on_lost: How losing any lock affects the ``with`` body: ``"cancel"`` makes its exit raise
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the keys to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``with`` waits for all the locks, or None to wait forever.
 
     ::
 

@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 
 class RWLock(BlockingProxy):
-    """A read-write lock on a name; makes the objects that are acquired.
+    """A fair read-write lock on a name. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
 
-    A thread that holds one side must release it before it asks for either side again: it would wait for itself. Asking
-    through the same ``RWLock`` is refused with a ``RuntimeError``; there is no upgrade from reading to writing.
+    A thread that holds either side must release it before acquiring again, or it would deadlock. Trying that through
+    the same ``RWLock`` raises ``RuntimeError``. A read lock cannot be upgraded to a write lock.
 
     Args:
         client: The client.
-        name: What is locked, below the client's namespace.
-        ttl: Seconds after which others get the lock when this process dies; for sessions of the locks' own.
-        session: A session to hold the locks with; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``with``: ``"cancel"`` raises, at its end,
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the keys for people who look; host and process id by default.
-        timeout: Seconds that ``with`` waits for the lock; for ever when None.
+        name: The lock's name, relative to the client's namespace.
+        ttl: Seconds until the lock is freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the locks with. Defaults to a new session for each acquisition.
+        on_lost: How losing the lock affects the ``with`` body: ``"cancel"`` makes its exit raise
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the keys to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``with`` waits for the lock, or None to wait forever.
 
     ::
 
@@ -68,31 +68,31 @@ class RWLock(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """What is locked, below the client's namespace."""
+        """The lock's name, relative to the client's namespace."""
         return self._inner.name
 
     def read_lock(self) -> ReadWriteSide:
-        """Return a new lock for reading: held together with other readers."""
+        """Return a new read lock, which is shared with other readers."""
         return cast("ReadWriteSide", self._wrap(call(self._inner.read_lock)))
 
     def write_lock(self) -> ReadWriteSide:
-        """Return a new lock for writing: held alone."""
+        """Return a new write lock, which is exclusive."""
         return cast("ReadWriteSide", self._wrap(call(self._inner.write_lock)))
 
     def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that hold it now, readers or one writer; their values are the owners' texts."""
+        """Return the keys of the current holders: readers or one writer. Each value is the holder's ``owner``."""
         return run(self._inner.holders(timeout=timeout))
 
     def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that wait, in the order in which they came."""
+        """Return the waiters' keys in queue order."""
         return run(self._inner.waiters(timeout=timeout))
 
     def contenders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of all who hold or wait, first come first; ``/read/`` or ``/write/`` in it says the side."""
+        """Return the keys of all holders and waiters in queue order. Each contains ``/read/`` or ``/write/``."""
         return run(self._inner.contenders(timeout=timeout))
 
 
 class ReadWriteSide(Acquirable[HeldLock]):
-    """One side of a read-write lock; made by :class:`RWLock`."""
+    """The read or write side of an :class:`RWLock`."""
 
     _inner: source.ReadWriteSide

@@ -19,26 +19,26 @@ if TYPE_CHECKING:
 
 
 class HeldPermit(Held):
-    """A permit of a semaphore that is held."""
+    """The handle of a held semaphore permit."""
 
     _inner: source.HeldPermit
 
 
 class Semaphore(Acquirable[HeldPermit]):
-    """A semaphore on a name.
+    """A fair distributed semaphore on a name.
 
-    Tasks may share an object: each acquires a permit for itself.
+    Tasks may share one object; each acquires its own permit.
 
     Args:
         client: The client.
-        name: The semaphore's name, below the client's namespace.
-        permits: How many hold at a time; the same for all users, who are refused otherwise.
-        ttl: Seconds after which a permit is free again when this process dies; for a session of its own.
-        session: A session to hold the permit with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``with``: ``"cancel"`` raises, at its end,
-            :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``held.lost``.
-        owner: Text stored in the key for people who look; host and process id by default.
-        timeout: Seconds that ``with`` waits for a permit; for ever when None.
+        name: The semaphore's name, relative to the client's namespace.
+        permits: The maximum number of concurrent holders. A client that uses a different number is rejected.
+        ttl: Seconds until a permit is freed if this process dies. Ignored if ``session`` is given.
+        session: The session to hold the permit with. Defaults to a new session for each acquisition.
+        on_lost: How losing the permit affects the ``with`` body: ``"cancel"`` makes its exit raise
+            :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
+        owner: A label stored in the key to identify the holder. Defaults to the host name and process ID.
+        timeout: Seconds that ``with`` waits for a permit, or None to wait forever.
 
     ::
 
@@ -73,18 +73,21 @@ class Semaphore(Acquirable[HeldPermit]):
 
     @property
     def name(self) -> str:
-        """The semaphore's name, below the client's namespace."""
+        """The semaphore's name, relative to the client's namespace."""
         return self._inner.name
 
     @property
     def permits(self) -> int:
-        """How many hold at a time; the same for all users, who are refused otherwise."""
+        """The maximum number of concurrent holders.
+
+        A client that uses a different number is rejected.
+        """
         return self._inner.permits
 
     def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that hold a permit now; their values are the owners' texts."""
+        """Return the keys of the current permit holders. Each value is the holder's ``owner``."""
         return run(self._inner.holders(timeout=timeout))
 
     def waiters(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
-        """Return the keys of those that wait, in the order in which they will get a permit."""
+        """Return the waiters' keys in queue order."""
         return run(self._inner.waiters(timeout=timeout))

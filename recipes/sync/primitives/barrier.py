@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 class Barrier(BlockingProxy):
-    """A barrier on a name.
+    """A named barrier that blocks waiters until it is released.
 
     Args:
         client: The client.
-        name: The barrier's key, below the client's namespace.
+        name: The barrier's key, under the client's namespace.
 
     ::
 
@@ -35,47 +35,47 @@ class Barrier(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The barrier's key, below the client's namespace."""
+        """The barrier's key, under the client's namespace."""
         return self._inner.name
 
     def hold(self, *, lease: LeaseLike | None = None, timeout: float | timedelta | None = None) -> bool:
-        """Put the barrier up.
+        """Hold the barrier, so that waiters block.
 
         Args:
-            lease: What it hangs on, as a rule a session: it falls when its holder dies. It stays up until
-                :meth:`release` when None.
-            timeout: Deadline in seconds; the client's default when None.
+            lease: A lease or session that releases the barrier when it expires. By default the barrier is held until
+                :meth:`release`.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Returns:
-            Whether it was down before; somebody else holds it when False.
+            True if this call acquired the barrier, False if it was already held.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; :meth:`is_held` tells.
+            OutcomeUnknownError: the response was lost; check with :meth:`is_held`.
         """
         return run(self._inner.hold(lease=lease, timeout=timeout))
 
     def release(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Take the barrier down, whoever put it up: everybody who waits goes on.
+        """Release the barrier, regardless of who holds it, and wake all waiters.
 
         Returns:
-            Whether it was up.
+            Whether the barrier was held.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; :meth:`is_held` tells.
+            OutcomeUnknownError: the response was lost; check with :meth:`is_held`.
         """
         return run(self._inner.release(timeout=timeout))
 
     def is_held(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether the barrier is up."""
+        """Return whether the barrier is held."""
         return run(self._inner.is_held(timeout=timeout))
 
     def wait(self, *, timeout: float | timedelta | None = None) -> None:
-        """Wait until the barrier is down; return at once when it is.
+        """Wait until the barrier is released. Return immediately if it is not held.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it was still up.
+            TimeoutError: the barrier was not released within the timeout.
         """
         run(self._inner.wait(timeout=timeout))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import cache as source
 from recipes.sync._base.lifecycle import Openable, Reader
-from recipes.sync.bridge import advance, answering, call, inner_client, run
+from recipes.sync.bridge import advance, as_inline, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 
 class Changes(Reader):
-    """The differences of a cache, one at a time; an iterator made by :meth:`Cache.changes`."""
+    """An iterator of a cache's changes. Created by :meth:`Cache.changes`."""
 
     _inner: source.Changes
 
     def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
-        """Return the next difference.
+        """Wait for the next change.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopIteration: it was closed, or the cache was.
-            ClientError: the servers refused to tell more.
+            TimeoutError: nothing changed within the timeout.
+            StopIteration: the iterator or the cache was closed.
+            ClientError: the server rejected the watch.
         """
         return run(self._inner.next(timeout=timeout))
 
@@ -40,17 +40,17 @@ class Changes(Reader):
         return advance(self._inner)
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator and end any pending iteration. Idempotent."""
         call(self._inner.close)
 
 
 class Cache(Openable):
-    """All keys below a prefix, in memory; read like a dict from key to key-value.
+    """An in-memory copy of all keys under a prefix. Reads like a dict from key to key-value.
 
     Args:
         client: The client.
-        prefix: Where the keys are; ``"app"`` and ``"app/"`` both mean the keys below ``app/``, and never ``apple``.
-            Empty for all keys of the client's namespace.
+        prefix: The key prefix. ``"app"`` and ``"app/"`` both match the keys under ``app/``, but not ``apple``. Defaults
+            to the client's whole namespace.
 
     ::
 
@@ -67,9 +67,10 @@ class Cache(Openable):
 
     @property
     def prefix(self) -> str:
-        """Where the keys are; ``"app"`` and ``"app/"`` both mean the keys below ``app/``, and never ``apple``.
+        """The key prefix.
 
-        Empty for all keys of the client's namespace.
+        ``"app"`` and ``"app/"`` both match the keys under ``app/``, but not ``apple``. Defaults to the client's whole
+        namespace.
         """
         return self._inner.prefix
 
@@ -86,7 +87,7 @@ class Cache(Openable):
         return call(self._inner.__len__)
 
     def get(self, key: str) -> KeyValue | None:
-        """Return a key-value, None when there is no such key."""
+        """Return a key-value, or None if the key does not exist."""
         return call(self._inner.get, key)
 
     def keys(self) -> list[str]:
@@ -94,91 +95,91 @@ class Cache(Openable):
         return call(self._inner.keys)
 
     def values(self) -> list[KeyValue]:
-        """Return all key-values in the order of their keys."""
+        """Return all key-values, sorted by key."""
         return call(self._inner.values)
 
     def items(self) -> list[tuple[str, KeyValue]]:
-        """Return all keys, each with its key-value, in order."""
+        """Return all ``(key, key-value)`` pairs, sorted by key."""
         return call(self._inner.items)
 
     @property
     def revision(self) -> int:
-        """The revision of the last change that the cache has seen, or of its listing."""
+        """The revision of the last change that the cache has seen, or of its initial listing."""
         return call(lambda: self._inner.revision)
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the cache has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the cache lost contact with the cluster, or 0 while it is connected."""
         return call(lambda: self._inner.stale_seconds)
 
     def changes(self) -> Changes:
-        """Return an iterator of what changes from now on; each reader takes its own, and may just drop it."""
+        """Return an iterator of future changes. Each reader needs its own; closing it is optional."""
         return cast("Changes", self._wrap(call(self._inner.changes)))
 
     def wait_for(self, condition: Callable[[Cache], bool], *, timeout: float | timedelta | None = None) -> Cache:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition holds, re-evaluating it after each change.
 
-        To read one's own write: ``cache.wait_for(lambda cache: cache.revision >= result.revision)``.
+        To read your own write: ``cache.wait_for(lambda cache: cache.revision >= result.revision)``.
 
         Args:
-            condition: What to wait for.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate that receives the cache.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
+            TimeoutError: the condition was not met within the timeout.
+            ClientError: the server rejected the watch.
         """
-        return cast("Cache", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
+        return cast("Cache", self._wrap(run(self._inner.wait_for(as_inline(condition), timeout=timeout))))
 
     def open(self) -> Self:
-        """List the keys and begin to follow.
+        """Load the keys and start watching.
 
         Raises:
-            ClientError: the servers could not be asked.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Stop following; what is there stays readable, and readers of changes see their end."""
+        """Stop watching and end all change iterators. The cached keys stay readable."""
         run(self._inner.close())
 
 
 class CacheView(Openable):
-    """What a cache holds, seen as something else than keys. Usable while the servers are away.
+    """Base class for typed views of a cache. A view stays readable while the cluster is unreachable.
 
     Args:
-        name: What it is a view of.
-        cache: The keys.
+        name: The name of the viewed resource.
+        cache: The underlying cache.
     """
 
     _inner: source.CacheView
 
     @property
     def stale_seconds(self) -> float:
-        """For how long the view has been out of touch with the servers; 0 while it is in touch."""
+        """Seconds since the view lost contact with the cluster, or 0 while it is connected."""
         return call(lambda: self._inner.stale_seconds)
 
     def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | timedelta | None = None) -> Self:
-        """Wait until a condition holds, looking at each change.
+        """Wait until a condition holds, re-evaluating it after each change.
 
         Args:
-            condition: Given the view, returns whether it is as wanted.
-            timeout: Seconds to wait; for ever when None.
+            condition: A predicate that receives the view.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it did not come true in time.
-            ClientError: the servers refused to tell more.
+            TimeoutError: the condition was not met within the timeout.
+            ClientError: the server rejected the watch.
         """
-        return cast("Self", self._wrap(run(self._inner.wait_for(answering(condition), timeout=timeout))))
+        return cast("Self", self._wrap(run(self._inner.wait_for(as_inline(condition), timeout=timeout))))
 
     def open(self) -> Self:
-        """List what is there and begin to follow.
+        """Load the current state and start watching.
 
         Raises:
-            ClientError: the servers could not be asked.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Stop following; what is there stays readable."""
+        """Stop watching. The view stays readable."""
         run(self._inner.close())

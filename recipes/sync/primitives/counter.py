@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes.primitives import counter as source
-from recipes.sync.bridge import BlockingProxy, answering, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, as_inline, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class Counter(BlockingProxy):
-    """A whole number that many change at the same time. A missing one counts as 0.
+    """An integer that many processes can update atomically. A missing counter reads as 0.
 
     Args:
         client: The client.
-        name: The counter's key, below the client's namespace.
+        name: The counter's key, under the client's namespace.
 
     ::
 
@@ -36,31 +36,31 @@ class Counter(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The counter's key, below the client's namespace."""
+        """The counter's key, under the client's namespace."""
         return self._inner.name
 
     def get(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return the number."""
+        """Return the current value."""
         return run(self._inner.get(timeout=timeout))
 
     def add(self, delta: int = 1, *, timeout: float | timedelta | None = None) -> int:
-        """Add to the number; return the sum.
+        """Add to the counter and return the new value.
 
         Args:
-            delta: What to add; may be negative.
-            timeout: Deadline in seconds; the client's default when None.
+            delta: The amount to add. May be negative.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: it may or may not have been added, and the deadline passed before that was known.
-            ClientError: the servers refused; nothing was added.
+            OutcomeUnknownError: the deadline passed; the update may or may not have been applied.
+            ClientError: the server rejected the update; nothing was added.
         """
         return run(self._inner.add(delta, timeout=timeout))
 
     def set(self, value: int, *, timeout: float | timedelta | None = None) -> None:
-        """Set the number, whatever it was.
+        """Set the value unconditionally.
 
         Raises:
-            OutcomeUnknownError: as for :meth:`add`.
+            OutcomeUnknownError: see :meth:`add`.
         """
         run(self._inner.set(value, timeout=timeout))
 
@@ -71,14 +71,14 @@ class Counter(BlockingProxy):
         along: Callable[[int], Sequence[Operation]] = lambda _: (),
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Replace the number by what ``compute`` makes of it, once.
+        """Atomically replace the value with ``compute(value)``, exactly once.
 
         Args:
-            compute: Gets the present number, None when there is none; may be called several times.
-            along: Returns, for the new number, what else is to be written with it.
-            timeout: Deadline in seconds; the client's default when None.
+            compute: Maps the current value (None if missing) to the new one. May be called several times.
+            along: Maps the new value to other operations for the same txn.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Returns:
-            The new number.
+            The new value.
         """
-        return run(self._inner.change(answering(compute), along=answering(along), timeout=timeout))
+        return run(self._inner.change(as_inline(compute), along=as_inline(along), timeout=timeout))

@@ -18,31 +18,31 @@ if TYPE_CHECKING:
 
 
 class Participation(Held):
-    """A place in a group that has begun; made by :class:`DoubleBarrier`."""
+    """A member's place in an admitted group. Created by :class:`DoubleBarrier`."""
 
     _inner: source.Participation
 
 
 class DoubleBarrier(BlockingProxy):
-    """A double barrier on a name.
+    """A named barrier that a fixed number of members enter together and leave together.
 
-    One object stands for one member. After :meth:`leave` it may enter again, with the next group.
+    Each object represents one member. After :meth:`leave` it can enter again, with the next group.
 
     Args:
         client: The client.
-        name: The barrier's name, below the client's namespace.
-        members: How many begin together; the same for all, who are refused otherwise.
-        ttl: Seconds after which a member that died is not waited for; for a session of its own.
-        session: A session to take part with, instead of one of its own; then ``ttl`` is the session's.
-        on_lost: What a loss does to the body of ``with``: ``"cancel"`` raises, at its end,
+        name: The barrier's name, under the client's namespace.
+        members: The group size. A member that passes a different size is rejected.
+        ttl: Seconds until a dead member is no longer waited for. Ignored if ``session`` is given.
+        session: An existing session to use instead of creating one.
+        on_lost: How a lost session affects the body of ``with``: ``"cancel"`` makes its exit raise
             :class:`~recipes.errors.SessionLostError`, ``"event"`` only sets ``lost``.
-        owner: Text stored in the key for people who look; host and process id by default.
-        timeout: Seconds that ``with`` waits for the group to be complete; for ever when None.
+        owner: An informational name stored in the key. Defaults to the host name and process id.
+        timeout: Seconds that ``with`` waits for the group to be complete. Defaults to no limit.
 
     ::
 
         with DoubleBarrier(kv, "benchmark/run-7", 5):
-            measure()             # all five begin at the same time
+            measure()             # all five start at the same time
         print("all five are done")
     """
 
@@ -74,40 +74,43 @@ class DoubleBarrier(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The barrier's name, below the client's namespace."""
+        """The barrier's name, under the client's namespace."""
         return self._inner.name
 
     @property
     def members(self) -> int:
-        """How many begin together; the same for all, who are refused otherwise."""
+        """The group size.
+
+        A member that passes a different size is rejected.
+        """
         return self._inner.members
 
     def enter(self, *, timeout: float | timedelta | None = None) -> Participation:
         """Wait until the group is complete.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: the time passed. Nothing is left behind; the others wait for somebody else.
-            SessionLostError: the session ended while waiting.
-            SizeConflictError: others use the barrier with another number of members.
-            ClientError: the servers refused.
+            AcquireTimeoutError: the timeout expired. This member is withdrawn, and the others keep waiting.
+            SessionLostError: the session was lost while waiting.
+            SizeConflictError: other members use a different group size.
+            ClientError: the server rejected a request.
         """
         return cast("Participation", self._wrap(run(self._inner.enter(timeout=timeout))))
 
     def leave(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Wait until everybody of the group has left, or died. However the call ends, this member's place is given up.
+        """Wait until all members of the group have left or died. This member's place is released in any case.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Returns:
-            Whether this member's place was held until the end; False when the place had been lost.
+            True if this member held its place until the end, False if the place was lost.
 
         Raises:
-            TimeoutError: others were still inside.
-            NotHeldError: it has not entered.
+            TimeoutError: other members did not leave within the timeout.
+            NotHeldError: this object has not entered the barrier.
         """
         return run(self._inner.leave(timeout=timeout))
 

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 class Group(BlockingProxy):
-    """A group of processes that know of each other.
+    """A named group of processes with live membership.
 
     Args:
-        client: The client; groups are below its namespace.
+        client: The client. Groups are stored under its namespace.
         name: The group's name, without slashes.
 
     ::
@@ -44,22 +44,22 @@ class Group(BlockingProxy):
         return self._inner.name
 
     def join(self, member: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Membership:
-        """Return a membership: ``with`` it, or ``open()`` and ``close()`` it.
+        """Return a membership. Enter it with ``with``, or call ``open()`` and ``close()``.
 
         Args:
-            member: This member's name; host, process id and something random by default.
-            data: What others are to know about it.
-            ttl: Seconds after which it is taken out when its process dies.
+            member: The member's name. Defaults to the host name, process id and a random suffix.
+            data: Application data that other processes can read.
+            ttl: Seconds until the member is removed if its process dies.
         """
         return cast("Membership", self._wrap(call(self._inner.join, member, data=data, ttl=ttl)))
 
     def view(self) -> GroupView:
-        """Return a view of the members, kept current in memory: ``with`` it."""
+        """Return a live in-memory view of the members. Enter it with ``with``."""
         return cast("GroupView", self._wrap(call(self._inner.view)))
 
 
 class Membership(Openable):
-    """One member, there until closed; made by ``Group.join``.
+    """Keeps one member in a group until closed. Created by ``Group.join``.
 
     Attributes:
         id: The member's name.
@@ -74,37 +74,37 @@ class Membership(Openable):
 
     @property
     def data(self) -> str:
-        """What others are to know about it."""
+        """The member's application data."""
         return call(lambda: self._inner.data)
 
     def update(self, data: str, *, timeout: float | timedelta | None = None) -> None:
-        """Change the data, and wait until it is stored.
+        """Update the member's data and wait until it is stored.
 
         Args:
             data: The new data.
-            timeout: Seconds to wait; for ever when None. The change stays wished for when they pass.
+            timeout: Seconds to wait. Defaults to no limit. After a timeout the update is retried in the background.
 
         Raises:
-            TimeoutError: the servers could not be told in time.
+            TimeoutError: the update was not stored within the timeout.
         """
         run(self._inner.update(data, timeout=timeout))
 
     def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Join, and wait until others can see it.
+        """Join the group and wait until the member is visible to others.
 
         Raises:
-            TimeoutError: it was not in time; nothing is left behind.
-            ClientError: the servers refused.
+            TimeoutError: the timeout expired; the member is not registered.
+            ClientError: the server rejected a request.
         """
         return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
-        """Leave. Runs to its end despite cancellation."""
+        """Leave the group. Completes even if the caller is cancelled."""
         run(self._inner.close())
 
 
 class GroupView(CacheView):
-    """The members of a group, in memory; made by ``Group.view``. Usable while the servers are away.
+    """An in-memory view of a group's members that stays readable during outages. Created by ``Group.view``.
 
     ::
 
@@ -118,31 +118,31 @@ class GroupView(CacheView):
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members, the one that joined first first."""
+        """The members, oldest first."""
         return call(lambda: self._inner.members)
 
     def changes(self) -> MemberChanges:
-        """Return an iterator of who joins and leaves from now on.
+        """Return an iterator of future membership changes.
 
-        A reader that lags is told differences: of a member that came and went unseen it hears nothing.
+        Changes are coalesced: a lagging reader does not see a member that joined and left in the meantime.
         """
         return cast("MemberChanges", self._wrap(call(self._inner.changes)))
 
 
 class MemberChanges(Reader):
-    """Who joins and leaves, one at a time: an iterator made by :meth:`GroupView.changes`."""
+    """An iterator of membership changes. Created by :meth:`GroupView.changes`."""
 
     _inner: source.MemberChanges
 
     def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
-        """Return the next change.
+        """Wait for the next change.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopIteration: it was closed, or the view was.
+            TimeoutError: nothing changed within the timeout.
+            StopIteration: the iterator or the view was closed.
         """
         return run(self._inner.next(timeout=timeout))
 
@@ -150,5 +150,5 @@ class MemberChanges(Reader):
         return advance(self._inner)
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Close the iterator and end any pending iteration. Idempotent."""
         call(self._inner.close)

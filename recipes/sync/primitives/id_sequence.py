@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 
 class IdSequence(BlockingProxy):
-    """Numbers from 1 on, none ever given twice, whoever asks.
+    """Generates integer ids, starting at 1, that are unique across all processes.
 
-    Numbers of one object grow; those of several are mixed block by block. What is left of a block when its process ends
-    is never used: there are gaps.
+    The ids of one object increase; those of different objects interleave by block. The unused part of a block is lost
+    when its process exits, so the sequence has gaps.
 
     Args:
         client: The client.
-        name: The sequence's key, below the client's namespace.
-        block: How many numbers to reserve at a time; with 1 all objects' numbers are in the order of their requests.
+        name: The sequence's key, under the client's namespace.
+        block: The number of ids to reserve at a time. With 1, ids increase in request order across all objects.
 
     ::
 
@@ -37,17 +37,17 @@ class IdSequence(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The sequence's key, below the client's namespace."""
+        """The sequence's key, under the client's namespace."""
         return self._inner.name
 
     def next(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return a number that nobody else gets.
+        """Return the next unique id.
 
         Args:
-            timeout: Deadline in seconds, if a block must be reserved; the client's default when None.
+            timeout: Deadline in seconds for reserving a block. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; numbers may have been skipped, none is given twice.
-            ClientError: the servers refused.
+            OutcomeUnknownError: the response was lost. Ids may be skipped, but are never repeated.
+            ClientError: the server rejected the request.
         """
         return run(self._inner.next(timeout=timeout))

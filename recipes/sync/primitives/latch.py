@@ -14,18 +14,18 @@ if TYPE_CHECKING:
 
 
 class CountDownLatch(BlockingProxy):
-    """A latch on a name.
+    """A named latch that opens after a fixed number of :meth:`count_down` calls.
 
     Args:
         client: The client.
-        name: The latch's name, below the client's namespace.
-        count: How many times it is counted down until it opens; the same for all users, who are refused otherwise.
+        name: The latch's name, under the client's namespace.
+        count: The initial count. A client that passes a different count is rejected.
 
     ::
 
         loaded = CountDownLatch(kv, "import/loaded", 3)
         loaded.count_down()       # each of three loaders, when it is done
-        loaded.wait()             # whoever needs all of it
+        loaded.wait()             # any process that needs all the data
     """
 
     _inner: source.CountDownLatch
@@ -35,41 +35,44 @@ class CountDownLatch(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The latch's name, below the client's namespace."""
+        """The latch's name, under the client's namespace."""
         return self._inner.name
 
     @property
     def count(self) -> int:
-        """How many times it is counted down until it opens; the same for all users, who are refused otherwise."""
+        """The initial count.
+
+        A client that passes a different count is rejected.
+        """
         return self._inner.count
 
     def count_down(self, *, timeout: float | timedelta | None = None) -> int:
-        """Count down by one, once, also when an answer is lost.
+        """Decrement the count exactly once, even if a response is lost.
 
         Returns:
-            How many are left; 0 when it is open.
+            The remaining count, or 0 if the latch is open.
 
         Raises:
-            SizeConflictError: others use the latch with another count.
-            OutcomeUnknownError: the deadline passed before it was known whether it counted.
+            SizeConflictError: other clients use a different count.
+            OutcomeUnknownError: the deadline passed; the count may or may not have been decremented.
         """
         return run(self._inner.count_down(timeout=timeout))
 
     def remaining(self, *, timeout: float | timedelta | None = None) -> int:
-        """Return how many are left; 0 when it is open."""
+        """Return the remaining count, or 0 if the latch is open."""
         return run(self._inner.remaining(timeout=timeout))
 
     def wait(self, *, timeout: float | timedelta | None = None) -> None:
-        """Wait until it is open; return at once when it is.
+        """Wait until the latch opens. Return immediately if it is already open.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: it was not.
+            TimeoutError: the latch did not open within the timeout.
         """
         run(self._inner.wait(timeout=timeout))
 
     def reset(self, *, timeout: float | timedelta | None = None) -> None:
-        """Close it, with the whole count before it again; also the way to a different count."""
+        """Close the latch and restore its full count. Afterwards it can also be used with a different count."""
         run(self._inner.reset(timeout=timeout))

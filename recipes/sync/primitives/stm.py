@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from recipes._base.serialization import to_value
 from recipes.primitives import stm as source
 from recipes.primitives.stm import T
-from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
+from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class Transaction(BlockingProxy):
-    """What the function of :meth:`STM.run` reads and writes with.
+    """The handle through which the function passed to :meth:`STM.run` reads and writes.
 
     Attributes:
-        revision: The revision of the first read, 0 before it.
+        revision: The revision of the first read, or 0 before any read.
     """
 
     _inner: source.Transaction
@@ -33,28 +33,28 @@ class Transaction(BlockingProxy):
 
     @property
     def revision(self) -> int:
-        """The revision of the first read, 0 before it."""
+        """The revision of the first read, or 0 before any read."""
         return self._inner.revision
 
     def get(self, key: str | bytes) -> bytes | None:
-        """Return a key's value, None when there is no such key. Own writes are seen."""
+        """Return a key's value, or None if it does not exist. The transaction's own writes are visible."""
         return run(self._inner.get(key))
 
     def put(self, key: str | bytes, value: Storable, *, lease: LeaseLike | None = None) -> None:
-        """Write a key at the end, if the transaction succeeds."""
+        """Write a key when the transaction commits."""
         call(self._inner.put, key, to_value(value), lease=lease)
 
     def delete(self, key: str | bytes) -> None:
-        """Delete a key at the end, if the transaction succeeds."""
+        """Delete a key when the transaction commits."""
         call(self._inner.delete, key)
 
 
 class STM(BlockingProxy):
-    """Runs transactions.
+    """Software transactional memory: runs functions as optimistic transactions.
 
     Args:
         client: The client.
-        isolation: What they are protected from; see :mod:`recipes.primitives.stm`.
+        isolation: The isolation level; see :mod:`recipes.primitives.stm`.
 
     ::
 
@@ -73,19 +73,19 @@ class STM(BlockingProxy):
         self._inner = call(source.STM, inner_client(client), isolation=isolation)
 
     def run(self, function: Callable[[Transaction], T], *, timeout: float | timedelta | None = None) -> T:
-        """Run a function until it has run undisturbed.
+        """Run a function as a transaction, retrying until it commits without a conflict.
 
         Args:
-            function: Reads and writes through its argument alone, since it may run several times.
-            timeout: Seconds to try; for ever when None.
+            function: Must read and write only through its argument, because it may run several times.
+            timeout: Deadline in seconds. Defaults to no limit.
 
         Returns:
-            What the function returned in the run that counts.
+            The function's result from the attempt that committed.
 
         Raises:
-            TimeoutError: others were always faster; nothing was written.
-            OutcomeUnknownError: the answer to the final write was lost. Have the function write a key that tells, and
-                read it first, if it must not happen twice.
-            ClientError: the servers refused.
+            TimeoutError: no attempt committed within the timeout; nothing was written.
+            OutcomeUnknownError: the response to the commit was lost. If the transaction must not be applied twice, have
+                the function check and write a marker key.
+            ClientError: the server rejected a request.
         """
-        return run(self._inner.run(working(function), timeout=timeout))
+        return run(self._inner.run(as_handler(function), timeout=timeout))

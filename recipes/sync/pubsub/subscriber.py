@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.pubsub import subscriber as source
 from recipes.sync._base.lifecycle import Reader
-from recipes.sync.bridge import Stream, advance, call, enter, run, telling
+from recipes.sync.bridge import Stream, advance, as_listener, call, enter, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,19 +17,19 @@ if TYPE_CHECKING:
 
 
 class Subscriber(Reader):
-    """Messages in order, one at a time; made by ``Topic.subscribe``. Outages are waited out.
+    """Reads a topic's messages in order, retrying during outages. Created by ``Topic.subscribe``.
 
-    Read :meth:`messages`. The subscriber itself is an iterator too, of messages and of a :class:`Resync` where
-    some were lost, for loops that want to act on that in their place.
+    Iterate over :meth:`messages`. To handle gaps inline, iterate over the subscriber itself, which yields a
+    :class:`Resync` wherever messages were lost.
 
     Attributes:
-        offset: The offset up to which everything was handed out: what to remember for ``after=``. While several
-            messages share an offset it moves with the last of them.
-        last_gap: Where messages were lost the last time; None if that never happened.
+        offset: The offset up to which all messages were delivered. Save it to resume with ``after=``. For a batch, it
+            advances with the last message.
+        last_gap: The most recent gap, or None if no messages were lost.
 
     ::
 
-        with topic.subscribe(after=remembered) as subscriber:
+        with topic.subscribe(after=saved_offset) as subscriber:
             for message in subscriber.messages():
                 print(message.offset, message.text)
     """
@@ -38,39 +38,39 @@ class Subscriber(Reader):
 
     @property
     def offset(self) -> int:
-        """The offset up to which everything was handed out: what to remember for ``after=``.
+        """The offset up to which all messages were delivered.
 
-        While several messages share an offset it moves with the last of them.
+        Save it to resume with ``after=``. For a batch, it advances with the last message.
         """
         return self._inner.offset
 
     @property
     def last_gap(self) -> Resync | None:
-        """Where messages were lost the last time; None if that never happened."""
+        """The most recent gap, or None if no messages were lost."""
         return self._inner.last_gap
 
     @property
     def position(self) -> int:
-        """The revision up to which everything was handed out, whether or not anything was published there."""
+        """The revision up to which all messages were delivered. It need not be the offset of a message."""
         return call(lambda: self._inner.position)
 
     def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> Stream[Message]:
-        """Yield messages and nothing else. Where some were lost, that is logged, and ``last_gap`` says it.
+        """Yield messages only. Gaps are logged and recorded in ``last_gap``.
 
         Args:
             on_gap: Called with a :class:`Resync` before the first message after a gap.
         """
-        return Stream(self._inner.messages(on_gap=None if on_gap is None else telling(on_gap)))
+        return Stream(self._inner.messages(on_gap=None if on_gap is None else as_listener(on_gap)))
 
     def next(self, timeout: float | timedelta | None = None) -> Message | Resync:
-        """Return the next message, or a :class:`Resync` where some were lost.
+        """Return the next message, or a :class:`Resync` if messages were lost.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time; the subscription goes on.
-            ForkedError: the subscription was opened before the fork.
+            TimeoutError: no message arrived within the timeout. The subscription stays open.
+            ForkedError: the subscription was opened in the parent process.
         """
         return run(self._inner.next(timeout))
 
@@ -78,7 +78,7 @@ class Subscriber(Reader):
         return advance(self._inner)
 
     def close(self) -> None:
-        """End the subscription; a reader sees its end. May be called again."""
+        """Close the subscription and end any pending iteration. Idempotent."""
         call(self._inner.close)
 
     def __enter__(self) -> Self:

@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 
 
 class Topic(BlockingProxy):
-    """A named stream of messages that are stored, so that subscribers may come late or be away for a while.
+    """A named, durable stream of messages. Subscribers can join late or resume after downtime.
 
     Args:
-        client: The client; topics are below its namespace.
+        client: The client. Topics are stored under its namespace.
         name: The topic's name, without slashes.
-        keep_messages: The newest so many are kept, at least; a tenth more may be there. None for no limit.
-        keep_seconds: Messages that this object publishes are kept for so long, at least. None for no limit.
-        keep_bytes: The newest messages are kept until their values add up to this size; about a tenth more may be
-            there. Publishers read each message back once to measure it. None for no limit.
+        keep_messages: Keep at least this many of the newest messages, and up to 10% more. None for no limit.
+        keep_seconds: Keep the messages that this object publishes for at least this long. None for no limit.
+        keep_bytes: Keep the newest messages up to this total payload size, and about 10% more. Publishers read each
+            message back once to measure it. None for no limit.
 
-    A message is deleted when any limit allows it, even if a consumer group has not handled it. Publishers enforce the
-    limits, so give all of them the same.
+    A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
+    enforce the limits, so configure all of them alike.
 
     ::
 
@@ -78,21 +78,21 @@ class Topic(BlockingProxy):
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish one message; return its offset.
+        """Publish a message and return its offset.
 
-        A publish whose response was lost is recognised, even if the message was trimmed since, so it happens once.
+        If the response is lost, the publish is retried without creating a duplicate, even if the message was trimmed.
 
         Args:
-            value: The message: text, bytes, or as JSON a dict, a list, a dataclass or a pydantic model.
-            key: What it is about. Messages about the same go to the same member of a consumer group, in their order.
-            id: Publish only if no message with this id is stored, and return the offset of the one that is: the id of
-                an ``OutcomeUnknownError``, to repeat that call with the same key, or a name of your own, without
-                slashes.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload: a string or bytes. A dict, list, dataclass or pydantic model is stored as JSON.
+            key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
+            id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
+                published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
+                own id, without slashes.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
-            OutcomeUnknownError: the message may or may not have been published. Its ``id`` repeats the call safely
-                for as long as the topic would keep the message.
+            OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
+                safe for as long as the topic would retain the message.
         """
         return run(self._inner.publish(to_value(value), key=key, id=id, timeout=timeout))
 
@@ -104,26 +104,26 @@ class Topic(BlockingProxy):
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish messages together, all or none; they share one offset and keep their order.
+        """Publish several messages atomically and in order. Return the offset that they share.
 
         Args:
-            values: The messages, 60 at most.
-            key: What they are about, as in :meth:`publish`.
-            id: As in :meth:`publish`; one for all of them.
-            timeout: Seconds to try; the client's default when None.
+            values: Up to 60 payloads.
+            key: The ordering key; see :meth:`publish`.
+            id: An idempotency key for the whole batch; see :meth:`publish`.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
         """
         return run(self._inner.publish_many(serialized_values(values), key=key, id=id, timeout=timeout))
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
-        """Return a subscriber: read its ``messages()``, or itself to get a ``Resync`` too, where some are lost.
+        """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.
 
-        Without arguments it gets messages from now on ("now" is when it is entered or first read).
+        By default it receives the messages published after it is entered or first read.
 
         Args:
-            after: Begin after this offset, as remembered from the last message handled. If the store has not come that
-                far, it began anew: then this is a gap too, and the oldest message comes next.
-            replay: Begin with the oldest message that is left.
-            last: Begin with the last so many messages.
+            after: Resume after this offset, usually that of the last processed message. An offset beyond the store's
+                revision means that the store was reset: a gap is reported, and delivery starts at the oldest message.
+            replay: Start with the oldest retained message.
+            last: Start with this many of the most recent messages.
         """
         return cast("Subscriber", self._wrap(call(self._inner.subscribe, after=after, replay=replay, last=last)))
 
@@ -138,21 +138,20 @@ class Topic(BlockingProxy):
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
     ) -> GroupSubscriber:
-        """Return a member of a consumer group: each message is handled by one member, at least once.
+        """Return a member of a consumer group. Each message is delivered to one member, at least once.
 
-        Messages with the same key are handled one after the other, in their order. All others may be handled at the
-        same time, and a slow one holds up nobody.
+        Messages with the same key are processed sequentially, in order. All others can be processed concurrently, so a
+        slow message does not block them.
 
         Args:
             group: The group's name, without slashes.
-            shards: Into how many parts the topic is divided; no more members than this have work. The same number at
-                every member.
-            replay: A new group begins with the oldest message that is left, not with the next one.
-            tries: So many failures, and the message is put aside.
-            ttl: Seconds after which the other members take over when this process dies.
-            retry_delay: Seconds before a message is tried again after its first failure, 1 when None; four times as
-                long after each further failure, 320 at most. 0 to try again at once.
-            keep: Seconds that messages which were put aside are kept, at least; for ever when None.
+            shards: The number of shards, which limits the number of active members. Must be the same for all members.
+            replay: Start a new group at the oldest retained message instead of the next published one.
+            tries: The number of attempts before a message is dead-lettered.
+            ttl: Seconds until other members take over if this process dies.
+            retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
+                320. Use 0 to retry immediately.
+            keep: Minimum seconds to keep dead letters. Defaults to forever.
         """
         return cast(
             "GroupSubscriber",
@@ -171,20 +170,20 @@ class Topic(BlockingProxy):
         )
 
     def trim(self, *, keep: int | None = None, through: int | None = None) -> int:
-        """Delete old messages; return how many. This also works when the store is full.
+        """Delete old messages and return how many were deleted. This also works when the store is full.
 
         Args:
-            keep: Keep the newest so many, and those published together with the oldest of them.
-            through: Delete all up to and including this offset.
+            keep: Keep this many of the newest messages, rounded up to whole batches.
+            through: Delete all messages up to and including this offset.
         """
         return run(self._inner.trim(keep=keep, through=through))
 
     def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the topic with its messages, consumer groups and dead letters; return the number of keys removed.
+        """Delete the topic with its messages, consumer groups and dead letters. Return the number of keys removed.
 
         Args:
-            force: Delete it even if members of its consumer groups are running. They keep running, as new groups.
-            timeout: Deadline of each request in seconds; defaults to the client's.
+            force: Delete even if consumer group members are running. They keep running, as new groups.
+            timeout: Deadline of each request in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: members of a consumer group are running.
@@ -192,10 +191,10 @@ class Topic(BlockingProxy):
         return run(self._inner.delete(force=force, timeout=timeout))
 
     def messages(self, *, after: int = 0, limit: int = 0) -> list[Message]:
-        """Return what is stored now, oldest first.
+        """Return the stored messages, oldest first.
 
         Args:
-            after: Only those with a higher offset.
-            limit: At most this many, 0 for all.
+            after: Return only messages with a higher offset.
+            limit: The maximum number of messages, or 0 for all.
         """
         return run(self._inner.messages(after=after, limit=limit))

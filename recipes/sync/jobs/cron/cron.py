@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from recipes.jobs.cron import cron as source
 from recipes.sync._base.lifecycle import Reader
-from recipes.sync.bridge import advance, call, inner_client, leave, run, working
+from recipes.sync.bridge import advance, as_handler, call, inner_client, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
 
 
 class Cron(Reader):
-    """A timetable that many processes keep together: at each time, one of them runs the job.
+    """A distributed cron job: at each scheduled time, one of the participating processes runs it.
 
     Args:
-        client: The client; jobs are below its namespace.
+        client: The client. Jobs are stored under its namespace.
         name: The job's name, without slashes.
-        schedule: A cron expression such as ``"*/15 8-18 * * mon-fri"`` or ``"@daily"``, or an interval: whole
-            seconds, or a ``timedelta``.
-        zone: Where the expression's hours are: a name such as ``"Europe/Berlin"``, or a tzinfo.
-        late: For how many seconds after its time a run may still begin, when nobody was there or free. Of several that
-            were missed only the last is made up for. The others are logged as a warning, and shown by ``kvctl cron``.
-        retry: Begin a run again that fails or whose process dies, five times at most.
-        ttl: Seconds after which the others notice that a process died.
+        schedule: A cron expression such as ``"*/15 8-18 * * mon-fri"`` or ``"@daily"``, or an interval in whole seconds
+            or as a ``timedelta``.
+        zone: The expression's time zone: a name such as ``"Europe/Berlin"``, or a tzinfo.
+        late: Grace period in seconds during which a run may still start if no process was available on time. Only the
+            latest missed run is caught up; earlier ones are logged as a warning and shown by ``kvctl cron``.
+        retry: Retry a run that fails or whose process dies, for up to five attempts.
+        ttl: Seconds until other processes detect that a process died.
 
     ::
 
@@ -40,9 +40,9 @@ class Cron(Reader):
 
         Cron(kv, "report", "0 3 * * mon-fri", retry=True).run(report)
 
-    It is also an iterator of the times that fall to this process. A run has then ended when the loop goes on to
-    the next time, when ``with`` is left without an exception, or with :meth:`done`. Put ``with`` around the
-    loop, since an iterator cannot see that the loop's body failed.
+    A ``Cron`` is also an iterator of the runs that this process claims. A run finishes when the loop advances,
+    when ``with`` exits without an exception, or on :meth:`done`. Wrap the loop in ``with``, because an
+    iterator cannot detect that the loop body failed.
     """
 
     _inner: source.Cron
@@ -68,7 +68,7 @@ class Cron(Reader):
         return self._inner.name
 
     def next_time(self) -> datetime:
-        """Return when the job is due next, in UTC, whoever takes it."""
+        """Return the next scheduled time in UTC, regardless of which process will run it."""
         return call(self._inner.next_time)
 
     def run(
@@ -80,66 +80,68 @@ class Cron(Reader):
         retry_delay: float | timedelta = 5.0,
         drain: float | timedelta = 30.0,
     ) -> None:
-        """Run ``handler(fire)`` at each time that falls to this process, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(fire)`` for each time this process claims, until :meth:`stop`, cancellation or Ctrl-C.
 
-        A run whose handler raises is logged with its traceback and recorded as failed; with ``retry`` it is begun
-        again, here or elsewhere. Servers that are away are waited for.
+        If the handler raises, the traceback is logged and the run is recorded as failed. With ``retry``, any process
+        may then retry it. Requests are retried while the cluster is unreachable.
 
         Args:
-            handler: Does one run, which has ended when it returns.
-            overlap: What becomes of a time while an earlier run is under way, on whichever machine. ``"skip"``: it is
-                left out, with a warning. ``"wait"``: it is begun when that run ends, unless ``late`` seconds have
-                passed or the next time has come. ``"allow"``: it is begun all the same.
-            timeout: Seconds after which a run has failed, and no longer counts as under way; no limit when None. A
-                handler that blocks cannot be ended: put ``fire.guard()`` into what it writes.
-            retry_delay: Seconds before a failed run is begun again; four times as long after each further failure.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
+            handler: Executes one run. The run finishes when the handler returns.
+            overlap: What to do if an earlier run is still active in any process. ``"skip"`` skips the new run with a
+                warning. ``"wait"`` starts it when the earlier run finishes, unless ``late`` seconds have passed or the
+                next run is due. ``"allow"`` starts it anyway.
+            timeout: Seconds after which a run fails and no longer counts as active. Defaults to no limit. A blocking
+                handler cannot be interrupted, so guard its writes with ``fire.guard()``.
+            retry_delay: Seconds before the first retry. The delay quadruples after each further failure.
+            drain: Seconds to wait for running handlers on shutdown.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
         """
-        run(self._inner.run(working(handler), overlap=overlap, timeout=timeout, retry_delay=retry_delay, drain=drain))
+        run(
+            self._inner.run(as_handler(handler), overlap=overlap, timeout=timeout, retry_delay=retry_delay, drain=drain)
+        )
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it begins no more runs, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.
 
-        If there is none, the next one returns at once. May be called by a signal's handler.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         call(self._inner.stop)
 
     def next(self, *, timeout: float | timedelta | None = None) -> Fire:
-        """Wait for a time that falls to this process.
+        """Wait until this process claims a scheduled time, and return the run.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
-            StopIteration: it was closed.
-            ClientError: the servers refused.
+            TimeoutError: no run was claimed within the timeout.
+            StopIteration: the ``Cron`` was closed.
+            ClientError: the server rejected a request.
         """
         return run(self._inner.next(timeout=timeout))
 
     def done(self) -> None:
-        """Say that the run which the caller got has ended; with ``retry``, nobody begins it again then."""
+        """Mark the caller's current run as finished, so that it is not retried."""
         run(self._inner.done())
 
     def __next__(self) -> Fire:
         return advance(self._inner)
 
     def history(self, *, timeout: float | timedelta | None = None) -> list[tuple[datetime, str]]:
-        """Return the last times that were taken, the newest first, each with who took it."""
+        """Return the recently claimed times and their owners, newest first."""
         return run(self._inner.history(timeout=timeout))
 
     def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the job's history, claims and pending retries, atomically; return the number of keys removed.
+        """Atomically delete the job's history, claims and pending retries. Return the number of keys removed.
 
-        A process that starts afterwards runs the latest time again if it is within ``late``.
+        A process that starts afterwards repeats the latest run if it is within ``late``.
 
         Args:
-            force: Delete it even if a process is in :meth:`run`, or has a run with a claim. Processes keep running, but
-                lose their current runs. Loops that only wait for the next time are not noticed.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if a process is in :meth:`run` or holds a claim. Processes keep running, but lose their
+                current runs. Loops that are only waiting for the next time are not detected.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: processes are running; nothing was deleted.
@@ -147,7 +149,7 @@ class Cron(Reader):
         return run(self._inner.delete(force=force, timeout=timeout))
 
     def close(self) -> None:
-        """End it; a waiting reader sees its end. May be called again."""
+        """Stop scheduling and end any pending iteration. Idempotent."""
         call(self._inner.close)
 
     def __exit__(

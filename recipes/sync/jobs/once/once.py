@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 class Once(BlockingProxy):
-    """Work that one process does, once; the others wait for it and get its result.
+    """Runs an operation in exactly one process. The other processes wait for it and get its result.
 
     Args:
         client: The client.
-        name: The work's name, without slashes.
-        ttl: Seconds after which the others notice that the process that does the work died.
-        retry: Begin the work again when it failed or its process died.
-        timeout: Seconds that ``with`` waits for another process to finish; for ever when None.
-        keep: Seconds, at least, that the work counts as done; afterwards it may be done once more. For ever when None.
+        name: The operation's name, without slashes.
+        ttl: Seconds until other processes detect that the process running the operation died.
+        retry: Rerun the operation if it failed or its process died.
+        timeout: Seconds that ``with`` waits for another process to finish. Defaults to no limit.
+        keep: Minimum seconds for which the operation counts as done; afterwards it may run again. Defaults to forever.
 
     Attributes:
-        mine: Whether this process is the one that does the work; valid within the body.
+        mine: Whether this process must run the operation. Valid inside the body.
 
     ::
 
@@ -54,38 +54,43 @@ class Once(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The work's name, without slashes."""
+        """The operation's name, without slashes."""
         return self._inner.name
 
     @property
     def mine(self) -> bool:
-        """Whether this process is the one that does the work; valid within the body."""
+        """Whether this process must run the operation.
+
+        Valid inside the body.
+        """
         return self._inner.mine
 
     @property
     def held(self) -> HeldLock | None:
-        """The lock under which the work is done, with its ``guard()``; None when another process did it."""
+        """The lock held while the operation runs, which provides ``guard()``. None if another process ran the
+        operation.
+        """
         return cast("HeldLock | None", self._wrap(call(lambda: self._inner.held)))
 
     @property
     def result(self) -> str:
-        """The result that the process which did the work has set."""
+        """The result set by the process that ran the operation."""
         return call(lambda: self._inner.result)
 
     def set_result(self, result: str) -> None:
-        """Set the result that the others get; it is stored when the body ends.
+        """Set the result for the other processes. It is stored when the body exits.
 
         Raises:
-            RuntimeError: another process does the work.
+            RuntimeError: another process ran the operation.
         """
         call(self._inner.set_result, result)
 
     def is_done(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Return whether the work is done."""
+        """Return whether the operation has completed."""
         return run(self._inner.is_done(timeout=timeout))
 
     def reset(self, *, timeout: float | timedelta | None = None) -> None:
-        """Forget that the work was begun or done: it may be done once more."""
+        """Delete the operation's record, so that it can run again."""
         run(self._inner.reset(timeout=timeout))
 
     def __enter__(self) -> Once:

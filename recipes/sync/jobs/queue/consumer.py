@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 class Consumer(Openable):
-    """Takes jobs from a queue, one at a time or several at once; made by ``Queue.consumer``.
+    """Claims jobs from a queue, one at a time or concurrently. Created by ``Queue.consumer``.
 
-    A consumer that lost its session goes on with a new one; the jobs it had are lost, and handed out again.
+    If its session is lost, the consumer opens a new one. The jobs that it held are lost and redelivered.
 
-    An exception in the body of a loop over it ends the loop, as anywhere; ``Queue.run`` is the loop that goes on.
+    An exception in the loop body ends the loop, as usual. Use ``Queue.run`` for a loop that survives exceptions.
 
     ::
 
@@ -33,22 +33,22 @@ class Consumer(Openable):
     _inner: source.Consumer
 
     def claim(self, *, timeout: float | timedelta | None = None) -> Job:
-        """Wait for the next job. Several threads may wait; outages are waited out.
+        """Wait for the next job, retrying during outages. May be called concurrently.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: there was none in time. Nothing is left behind.
-            ClientError: the servers refused for good.
+            AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
+            ClientError: a permanent error occurred.
         """
         return cast("Job", self._wrap(run(self._inner.claim(timeout=timeout))))
 
     def try_claim(self) -> Job | None:
-        """Return the next job if there is one at this moment, else None.
+        """Return the next job without waiting, or None if there is none.
 
         Raises:
-            ClientError: the servers refused, or could not be reached.
+            ClientError: the request was rejected or the cluster is unreachable.
         """
         return cast("Job | None", self._wrap(run(self._inner.try_claim())))
 
@@ -59,16 +59,17 @@ class Consumer(Openable):
         return cast("Job", self._wrap(advance(self._inner)))
 
     def open(self) -> Self:
-        """Make the session that keeps the claims.
+        """Open the session that holds the claims.
 
         Raises:
-            ClientError: no lease could be had.
+            ClientError: the lease could not be granted.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """End the session: jobs that are not settled are free for others at once. May be called again.
+        """Close the session, which immediately releases unsettled jobs to other consumers. Idempotent.
 
-        While the servers are away this takes no longer than the client's timeout; the jobs are free after the ttl.
+        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
+        TTL.
         """
         run(self._inner.close())

@@ -23,36 +23,36 @@ if TYPE_CHECKING:
 
 
 class Job(Held):
-    """An item that a consumer has; made by :class:`~recipes.jobs.queue.consumer.Consumer`.
+    """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
-    ``with job:`` acknowledges the item at the end of the body. After an exception the item is tried again a while
-    later, or becomes a dead letter, and the exception goes on. A body that is cancelled gives the item back, and the
-    try does not count. When the job is lost the body is cancelled.
+    ``with job:`` acknowledges the item when the body succeeds. If the body raises, the item is retried with
+    backoff or dead-lettered, and the exception propagates. If the body is cancelled, the item is released and the
+    attempt does not count. If the claim is lost, the body is cancelled.
 
     Attributes:
-        item: What was put, and which try this is.
+        item: The payload and attempt count.
     """
 
     _inner: source.Job
 
     @property
     def item(self) -> QueueItem:
-        """What was put, and which try this is."""
+        """The payload and attempt count."""
         return self._inner.item
 
     @property
     def id(self) -> str:
-        """The item's id; the same at every try."""
+        """The item's id, which is the same for every attempt."""
         return self._inner.id
 
     @property
     def value(self) -> bytes:
-        """What was put."""
+        """The payload."""
         return self._inner.value
 
     @property
     def text(self) -> str:
-        """What was put, as UTF-8 text."""
+        """The payload as UTF-8 text."""
         return self._inner.text
 
     @overload
@@ -62,73 +62,72 @@ class Job(Held):
     def json(self, model: type[Model]) -> Model: ...
 
     def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return what was put, parsed as JSON.
+        """Return the payload parsed as JSON.
 
         Args:
-            model: A pydantic model or a dataclass, to get one of these instead of dicts and lists.
+            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
 
         Raises:
-            ValueError: the value is no JSON, or does not fit the model.
+            ValueError: the payload is not valid JSON or does not match the model.
         """
         return cast("Json | Model", cast("Callable[..., object]", self._inner.json)(model))
 
     @property
     def tries(self) -> int:
-        """Which try this is, from 1."""
+        """The attempt number, starting at 1."""
         return self._inner.tries
 
     def ack(self, then: Sequence[Operation] = ()) -> int:
-        """Acknowledge the item: the work is done, and the item leaves the queue, also if the caller is cancelled.
+        """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.
 
         Args:
-            then: What else to write in the same txn, such as the result. It is written if and only if this consumer
-                still had the job, so exactly once. If it cannot be written, the attempt has failed: the item is retried
-                or dead-lettered, and the error is raised.
+            then: Other operations for the same txn, such as storing a result. They are applied if and only if this
+                consumer still holds the job, and so exactly once. If they are rejected, the attempt fails: the item is
+                retried or dead-lettered, and the error is raised.
 
         Returns:
-            The revision at which the item left the queue.
+            The revision at which the item was removed.
 
         Raises:
-            SessionLostError: the job was lost; another consumer has the item or will get it.
-            OutcomeUnknownError: the session ended before it was known whether the item was acknowledged.
-            NotHeldError: the job was acknowledged or given back already.
+            SessionLostError: the job was lost and is redelivered to another consumer.
+            OutcomeUnknownError: the session was lost before the acknowledgement was confirmed.
+            NotHeldError: the job was already settled.
         """
         return run(self._inner.ack(serialized_operations(then)))
 
     def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
-        """Give the item back after a failure: it is tried again by whoever comes first, or is a dead letter after its
-        last try.
+        """Report a failed attempt. The item is redelivered, or dead-lettered after ``max_tries`` attempts.
 
         Args:
-            error: What went wrong, for people who look.
-            delay: Seconds before the item is tried again.
+            error: A description of the failure, stored with the item.
+            delay: Seconds before the item is redelivered.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         run(self._inner.nack(error, delay=delay))
 
     def reject(self, error: str = "") -> None:
-        """Make the item a dead letter at once, since another try would not help.
+        """Dead-letter the item immediately, without further retries.
 
         Args:
-            error: What is wrong with it, for people who look.
+            error: A description of the failure, stored with the item.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         run(self._inner.reject(error))
 
     def release(self) -> None:
-        """Give the item back as if it had never been handed out: the try does not count.
+        """Return the item to the queue without counting this attempt.
 
         Raises:
-            SessionLostError: the job was lost; likewise the others of :meth:`ack`.
+            SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         run(self._inner.release())
 
     def lost_error(self) -> SessionLostError:
-        """Return an error that says that the job was lost, and why."""
+        """Return an error that explains why the job was lost."""
         return call(self._inner.lost_error)
 
     def __enter__(self) -> Self:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.serialization import to_value
 from recipes.jobs.queue import queue as source
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS
-from recipes.sync.bridge import BlockingProxy, call, inner_client, run, working
+from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, run
 from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 
 
 class Queue(BlockingProxy):
-    """A queue of items that are each handled at least once, and by one consumer at a time.
+    """A work queue with at-least-once delivery. Each item is processed by one consumer at a time.
 
     Args:
-        client: The client; queues are below its namespace.
+        client: The client. Queues are stored under its namespace.
         name: The queue's name, without slashes.
-        max_tries: How often an item is handed out before it becomes a dead letter.
-        retry_delay: Seconds before an item is tried again after its first failure; four times as long after each
-            further one, an hour at most. 0 to try again at once.
-        keep: Seconds that dead letters are kept, at least; for ever when None.
-        max_items: The most unfinished items (waiting, delayed or claimed) that a put may leave; no limit by default.
-            Give it to every producer: the bound is not stored.
+        max_tries: The number of attempts before an item is dead-lettered.
+        retry_delay: Seconds before the first retry. The delay quadruples after each further failure, up to an hour. Use
+            0 to retry immediately.
+        keep: Minimum seconds to keep dead letters. Defaults to forever.
+        max_items: The maximum number of unfinished items (ready, delayed or claimed). Defaults to no limit. The limit
+            is not stored, so pass it to every producer.
 
     ::
 
@@ -41,10 +41,10 @@ class Queue(BlockingProxy):
         queue.put("to ada", priority=10)
         queue.put("a reminder", delay=3600)
 
-        def send(job: Job) -> None:       # done when it returns, tried again after an exception
+        def send(job: Job) -> None:       # acknowledged on return, retried on an exception
             smtp.send(job.text)
 
-        queue.run(send, concurrency=10)   # in another process, for as long as it lives
+        queue.run(send, concurrency=10)   # in a worker process
     """
 
     _inner: source.Queue
@@ -76,7 +76,7 @@ class Queue(BlockingProxy):
 
     @property
     def max_tries(self) -> int:
-        """How often an item is handed out before it becomes a dead letter."""
+        """The number of attempts before an item is dead-lettered."""
         return self._inner.max_tries
 
     def put(
@@ -88,22 +88,23 @@ class Queue(BlockingProxy):
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
-        """Put one item; return its id.
+        """Enqueue an item and return its id.
 
-        A put whose response is lost is retried, and stores the item once even if it has been handled meanwhile.
+        If the response is lost, the put is retried without creating a duplicate, even if the item was already
+        processed.
 
         Args:
-            value: What consumers get; a pydantic model, a dataclass, a dict or a list as JSON.
-            priority: 0 to 999; smaller ones go first.
-            delay: Seconds before it may be handed out.
-            id: The id of an ``OutcomeUnknownError``, to repeat that call: the item is put only if it was not put then,
-                whether it is still in the queue or finished. Or a name of your own, without slashes: the item is put
-                unless one with this id is in the queue or among its dead letters.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.
+            priority: 0 to 999. Lower numbers are delivered first.
+            delay: Seconds before the item can be delivered.
+            id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call: the item is enqueued
+                only if that call did not enqueue it, even if it has finished since. Or pass your own id, without
+                slashes: the item is enqueued unless the queue or its dead letters contain that id.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue has reached ``max_items``.
-            OutcomeUnknownError: the item may or may not have been put. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the item may or may not have been enqueued. Retry safely with the error's ``id``.
         """
         return run(self._inner.put(to_value(value), priority=priority, delay=delay, id=id, timeout=timeout))
 
@@ -116,37 +117,36 @@ class Queue(BlockingProxy):
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
-        """Put items together, all or none; they keep their order. Return their ids.
+        """Enqueue several items atomically and in order. Return their ids.
 
         Args:
-            values: The items, 100 at most.
-            priority: As for :meth:`put`; likewise the others. One ``id`` is for all of them.
+            values: Up to 100 payloads.
+            priority: See :meth:`put`, also for the other arguments. One ``id`` covers the whole batch.
         """
         return run(
             self._inner.put_many(serialized_values(values), priority=priority, delay=delay, id=id, timeout=timeout)
         )
 
     def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
-        """Take back an item that waits, with or without a delay; return whether there was such an item.
+        """Remove a ready or delayed item from the queue. Return whether it was found.
 
-        An item that a consumer has is left alone, and so is a dead letter. To find that an item is not there (any
-        more), the keys of those that wait are read.
+        Claimed items and dead letters are not removed. If the item does not exist, this scans the pending items' keys.
 
         Args:
-            item_id: What :meth:`put` returned.
+            item_id: The id returned by :meth:`put`.
             timeout: Deadline of each request in seconds.
 
         Raises:
-            OutcomeUnknownError: the answer was lost; the item may or may not have been taken back.
+            OutcomeUnknownError: the response was lost; the item may or may not have been removed.
         """
         return run(self._inner.cancel(item_id, timeout=timeout))
 
     def consumer(self, *, ttl: int | timedelta = 10, owner: str | None = None) -> Consumer:
-        """Return a consumer: ``with`` it, then iterate over its jobs.
+        """Return a consumer. Enter it with ``with``, then iterate over its jobs.
 
         Args:
-            ttl: Seconds after which others get its jobs when this process dies.
-            owner: Who it is, for people who look at keys; host and process id by default.
+            ttl: Seconds until the consumer's jobs are redelivered if this process dies.
+            owner: An informational name stored in claims. Defaults to the host name and process id.
         """
         return cast("Consumer", self._wrap(call(self._inner.consumer, ttl=ttl, owner=owner)))
 
@@ -161,24 +161,24 @@ class Queue(BlockingProxy):
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Run ``handler(job)`` as a thread for each item, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(job)`` for each item, until :meth:`stop`, cancellation or Ctrl-C.
 
-        An item whose handler raises is logged with its traceback and tried again later; the others go on. Servers that
-        are away are waited for, from the start on. At its end it takes no more items, and waits for the handlers under
-        way.
+        If the handler raises, the traceback is logged and the item is retried later; other items are unaffected.
+        Requests are retried while the cluster is unreachable, including at startup. On shutdown the worker stops
+        claiming items and waits for running handlers.
 
         Args:
-            handler: Handles one item, which is acknowledged when it returns.
-            concurrency: How many items are handled at a time.
-            retry_delay: As for the queue, which says it when None.
-            ttl: Seconds after which others get the items under way when this process dies.
-            owner: Who it is, for people who look at keys; host and process id by default.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
-            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
-                on a thread is left behind, and can no longer settle its job. No limit when None.
+            handler: Processes one item. The item is acknowledged when the handler returns.
+            concurrency: The maximum number of items processed concurrently.
+            retry_delay: Overrides the queue's ``retry_delay``.
+            ttl: Seconds until claimed items are redelivered if this process dies.
+            owner: An informational name stored in claims. Defaults to the host name and process id.
+            drain: Seconds to wait for running handlers on shutdown.
+            timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
+                running, but can no longer settle its job. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
 
         ::
 
@@ -189,7 +189,7 @@ class Queue(BlockingProxy):
         """
         run(
             self._inner.run(
-                working(handler),
+                as_handler(handler),
                 concurrency=concurrency,
                 retry_delay=retry_delay,
                 ttl=ttl,
@@ -200,45 +200,45 @@ class Queue(BlockingProxy):
         )
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more items, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: claim no new items and wait for running handlers.
 
-        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         call(self._inner.stop)
 
     def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
-        """Take the next item out of the queue for good, None when there is none: for what may be handled at most once.
+        """Remove and return the next item, or None if there is none. Delivery is at most once.
 
         Raises:
-            OutcomeUnknownError: the answer was lost, and perhaps an item with it.
+            OutcomeUnknownError: the response was lost, and an item may have been lost with it.
         """
         return run(self._inner.pop(timeout=timeout))
 
     def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
-        """Return how many items are where."""
+        """Return the number of items in each state."""
         return run(self._inner.stats(timeout=timeout))
 
     def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
-        """Return the items that were given up, by priority, 100 at most, each with its last error."""
+        """Return up to 100 dead letters in priority order, each with its last error."""
         return run(self._inner.dead_letters(timeout=timeout))
 
     def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
-        """Put a dead letter back into the queue, at the end of its priority, with its tries forgotten.
+        """Requeue a dead letter behind the other items of its priority, and reset its attempt count.
 
         Raises:
-            NotHeldError: it is no dead letter (any more).
+            NotHeldError: the item is not a dead letter.
         """
         run(self._inner.revive(item, timeout=timeout))
 
     def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
-        """Put dead letters back into the queue, as :meth:`revive` does: those with these ids, or all without any.
+        """Requeue dead letters by id, like :meth:`revive`.
 
         Args:
-            ids: The items' ids.
+            ids: The items' ids. Defaults to all dead letters.
             timeout: Deadline of each request in seconds.
 
         Returns:
-            How many were put back.
+            The number of items requeued.
         """
         return run(self._inner.retry(*ids, timeout=timeout))
 
@@ -246,23 +246,23 @@ class Queue(BlockingProxy):
         """Delete a dead letter.
 
         Raises:
-            NotHeldError: it is no dead letter (any more).
+            NotHeldError: the item is not a dead letter.
         """
         run(self._inner.discard(item, timeout=timeout))
 
     def hand_over(self, other: Queue, *, timeout: float | timedelta | None = None) -> int:
-        """Move the items that are due and free to the end of another queue; return how many. Their tries are forgotten.
+        """Move all due, unclaimed items to the end of another queue and reset their attempts. Return how many moved.
 
-        Each item is moved in one txn, so it is always in one of the two.
+        Each item moves atomically, so it is always in exactly one of the queues.
         """
         return run(self._inner.hand_over(other._inner, timeout=timeout))
 
     def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the queue with all items, claims and dead letters, atomically; return the number of keys removed.
+        """Atomically delete the queue with all items, claims and dead letters. Return the number of keys removed.
 
         Args:
-            force: Delete it even if consumers hold or wait for items. They keep running, but lose their current jobs.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if consumers hold or wait for items. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: consumers are running; nothing was deleted.

@@ -8,7 +8,7 @@ from recipes._base.serialization import to_value
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS
 from recipes.jobs.work import work as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, advance, call, inner_client, run, working
+from recipes.sync.bridge import BlockingProxy, advance, as_handler, call, inner_client, run
 from recipes.sync.jobs.queue.job import Job
 from recipes.sync.primitives.cache import CacheView
 
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 
 
 class WorkJob(Job):
-    """A :class:`~recipes.jobs.queue.job.Job` with progress and a result, as a :class:`Worker` has it."""
+    """A :class:`~recipes.jobs.queue.job.Job` with progress reports and a result. Created by :class:`Worker`."""
 
     _inner: source.WorkJob
 
     def report(self, done: float, note: str = "", *, timeout: float | timedelta | None = None) -> None:
-        """Report how far the job is.
+        """Report the job's progress.
 
         Args:
-            done: The part that is done, from 0 to 1.
-            note: For people who look.
+            done: The completed fraction, from 0 to 1.
+            note: A human-readable status message.
             timeout: Deadline in seconds.
 
         Raises:
@@ -42,21 +42,20 @@ class WorkJob(Job):
         run(self._inner.report(done, note, timeout=timeout))
 
     def set_result(self, result: Storable) -> None:
-        """Set the result, which is stored when the job is done; a model, a dataclass, a dict or a list as JSON."""
+        """Set the result to store on acknowledgement. A model, dataclass, dict or list is stored as JSON."""
         call(self._inner.set_result, to_value(result))
 
 
 class Work(BlockingProxy):
-    """A pool of workers, for those who give jobs and oversee them.
+    """A worker pool: submit jobs, run workers, track progress and collect results.
 
     Args:
-        client: The client; pools are below its namespace.
-        name: The pool's name, without slashes and ``@``.
-        max_tries: How often a job is begun before it becomes a dead letter of :attr:`queue`.
-        retry_delay: Seconds before a job is begun again after its first failure; see
-            :class:`~recipes.jobs.queue.queue.Queue`.
-        keep: Seconds that results and dead letters are kept, at least; for ever when None.
-        max_items: The most unfinished jobs in the pool's queue, and in each worker's inbox; no limit by default.
+        client: The client. Pools are stored under its namespace.
+        name: The pool's name, without slashes or ``@``.
+        max_tries: The number of attempts before a job is dead-lettered in :attr:`queue`.
+        retry_delay: Seconds before the first retry; see :class:`~recipes.jobs.queue.queue.Queue`.
+        keep: Minimum seconds to keep results and dead letters. Defaults to forever.
+        max_items: The maximum number of unfinished jobs in the pool's queue and in each inbox. Defaults to no limit.
 
     Attributes:
         queue: The pool's queue.
@@ -99,7 +98,7 @@ class Work(BlockingProxy):
 
     @property
     def name(self) -> str:
-        """The pool's name, without slashes and ``@``."""
+        """The pool's name, without slashes or ``@``."""
         return self._inner.name
 
     @property
@@ -116,37 +115,37 @@ class Work(BlockingProxy):
         id: str | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
-        """Give a job; return its id.
+        """Submit a job and return its id.
 
         Args:
-            value: What is to be done; a pydantic model, a dataclass, a dict or a list as JSON.
-            worker: Who is to do it; whoever is free when None.
-            priority: 0 to 999; smaller ones go first.
-            id: The id of an ``OutcomeUnknownError``, to repeat that call with the same ``worker``: the job is given
-                only if it was not given then. Or a name of your own, without slashes: the job is given unless one with
-                this id waits, is under way, has a result or is a dead letter.
-            timeout: Seconds to try; the client's default when None.
+            value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.
+            worker: The worker that must run the job. Defaults to any free worker.
+            priority: 0 to 999. Lower numbers run first.
+            id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
+                call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
+                job with that id is pending, running, dead-lettered or has a result.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue or the inbox has reached ``max_items``.
-            OutcomeUnknownError: the job may or may not have been given. Its ``id`` repeats the call safely.
+            OutcomeUnknownError: the job may or may not have been submitted. Retry safely with the error's ``id``.
         """
         return run(self._inner.submit(to_value(value), worker=worker, priority=priority, id=id, timeout=timeout))
 
     def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
-        """Wait until a job is done, and return its result.
+        """Wait for a job to finish and return its result.
 
-        A name of your own that the pool does not know is waited for: the job may be given yet.
+        An unknown custom id is not an error, because the job may still be submitted.
 
         Raises:
-            JobFailedError: the job has failed for good; ``error`` says how.
-            NoResultError: the result has expired or was forgotten, or the job was cancelled.
-            TimeoutError: the job was not done in time; it may be waiting or under way.
+            JobFailedError: the job was dead-lettered; ``error`` has the cause.
+            NoResultError: the result expired or was deleted, or the job was cancelled.
+            TimeoutError: the job did not finish in time; it may be pending or running.
         """
         return run(self._inner.result(job_id, timeout=timeout))
 
     def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
-        """Take back a job that waits, in an inbox too, as ``Queue.cancel`` does; return whether there was one."""
+        """Remove a pending job from the queue or an inbox, like ``Queue.cancel``. Return whether it was found."""
         return run(self._inner.cancel(job_id, timeout=timeout))
 
     def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
@@ -154,15 +153,15 @@ class Work(BlockingProxy):
         run(self._inner.forget(job_id, timeout=timeout))
 
     def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
-        """Give what waits in a worker's inbox to the others; return how many jobs that were."""
+        """Move the pending jobs in a worker's inbox to the shared queue. Return how many were moved."""
         return run(self._inner.reassign(worker, timeout=timeout))
 
     def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the pool with all jobs, inboxes, dead letters and results; return the number of keys removed.
+        """Delete the pool with all jobs, inboxes, dead letters and results. Return the number of keys removed.
 
         Args:
-            force: Delete it even if workers are running. They keep running, but lose their current jobs.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if workers are running. They keep running, but lose their current jobs.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: workers are running; nothing was deleted.
@@ -170,12 +169,12 @@ class Work(BlockingProxy):
         return run(self._inner.delete(force=force, timeout=timeout))
 
     def worker(self, name: str | None = None, *, data: str = "", ttl: int | timedelta = 10) -> Worker:
-        """Return a worker: ``with`` it, then iterate over its jobs.
+        """Return a worker. Enter it with ``with``, then iterate over its jobs.
 
         Args:
-            name: Its name, unique in the pool; host, process id and something random by default.
-            data: What it says about itself.
-            ttl: Seconds after which others get the worker's jobs when this process dies.
+            name: A name that is unique in the pool. Defaults to the host name, process id and a random suffix.
+            data: Application data shown in the pool's view.
+            ttl: Seconds until the worker's jobs are redelivered if this process dies.
         """
         return cast("Worker", self._wrap(call(self._inner.worker, name, data=data, ttl=ttl)))
 
@@ -191,23 +190,23 @@ class Work(BlockingProxy):
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Be a worker, and run ``handler(job)`` as a thread for each job, as ``Queue.run`` does.
+        """Join the pool and run ``handler(job)`` for each job, like ``Queue.run``.
 
         Args:
-            handler: Does one job, which is done when it returns.
-            name: The worker's name, as for :meth:`worker`; likewise ``data`` and ``ttl``.
-            concurrency: How many jobs are done at a time.
-            retry_delay: As for the pool, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped.
-            timeout: Seconds that a handler may take. After that the try has failed and the handler is cancelled; one
-                on a thread is left behind, and can no longer settle its job. No limit when None.
+            handler: Processes one job. The job is acknowledged when the handler returns.
+            name: The worker's name. See :meth:`worker`, also for ``data`` and ``ttl``.
+            concurrency: The maximum number of jobs processed concurrently.
+            retry_delay: Overrides the pool's ``retry_delay``.
+            drain: Seconds to wait for running handlers on shutdown.
+            timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
+                running, but can no longer settle its job. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
         """
         run(
             self._inner.run(
-                working(handler),
+                as_handler(handler),
                 name=name,
                 data=data,
                 concurrency=concurrency,
@@ -219,21 +218,21 @@ class Work(BlockingProxy):
         )
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more jobs, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: claim no new jobs and wait for running handlers.
 
-        May be called by a signal's handler. If nothing runs, the next :meth:`run` returns at once.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         call(self._inner.stop)
 
     def view(self) -> WorkView:
-        """Return a live view of workers and jobs under way: ``with`` it."""
+        """Return a live view of the workers and running jobs. Enter it with ``with``."""
         return cast("WorkView", self._wrap(call(self._inner.view)))
 
 
 class Worker(Openable):
-    """Takes jobs from the pool and from its inbox, which goes first; made by ``Work.worker``.
+    """Claims jobs from its inbox first, then from the pool's queue. Created by ``Work.worker``.
 
-    An exception in the body of a loop over it ends the loop, as anywhere; ``Work.run`` is the loop that goes on.
+    An exception in the loop body ends the loop, as usual. Use ``Work.run`` for a loop that survives exceptions.
 
     Attributes:
         name: The worker's name.
@@ -253,10 +252,10 @@ class Worker(Openable):
         """Wait for the next job.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: there was none in time. Nothing is left behind.
+            AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
             StopIteration: the worker was closed.
         """
         return cast("WorkJob", self._wrap(run(self._inner.next(timeout=timeout))))
@@ -271,22 +270,23 @@ class Worker(Openable):
         """Join the pool.
 
         Raises:
-            ClientError: the servers refused.
+            ClientError: the server rejected a request.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Leave the pool: jobs that are not done are free for others at once. A cancellation does not prevent it.
+        """Leave the pool, which immediately releases unfinished jobs. Completes even if the caller is cancelled.
 
-        While the servers are away this takes no longer than the client's timeout; the jobs are free after the ttl.
+        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
+        TTL.
         """
         run(self._inner.close())
 
 
 class WorkView(CacheView):
-    """The workers of a pool and the jobs under way, in memory; made by ``Work.view``.
+    """An in-memory view of a pool's workers and running jobs. Created by ``Work.view``.
 
-    Usable while the servers are away.
+    The view stays readable while the cluster is unreachable.
     """
 
     _inner: source.WorkView
@@ -296,10 +296,10 @@ class WorkView(CacheView):
 
     @property
     def workers(self) -> dict[str, str]:
-        """The workers that are there, by name, each with what it says about itself."""
+        """The data of each live worker, by name."""
         return call(lambda: self._inner.workers)
 
     @property
     def jobs(self) -> list[Progress]:
-        """The jobs under way, in the order of their ids."""
+        """The running jobs, sorted by id."""
         return call(lambda: self._inner.jobs)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives.partitioner import partitioner as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Event, advance, call, enter, inner_client, leave, run, working
+from recipes.sync.bridge import Event, advance, as_handler, call, enter, inner_client, leave, run
 from recipes.sync.locks.fencing import Held
 
 if TYPE_CHECKING:
@@ -19,40 +19,40 @@ if TYPE_CHECKING:
 
 
 class Partition(Held):
-    """A partition that this member owns; made by :class:`Partitioner`.
+    """A partition owned by this member. Created by :class:`Partitioner`.
 
-    Whoever takes a partition owes its :meth:`release`. ``with partition:`` releases it at the end, and cancels
-    the body when the partition is lost.
+    The caller must :meth:`release` it. ``with partition:`` releases it on exit, and then raises if the
+    partition was lost.
 
     Attributes:
-        number: Which one, from 0.
-        revoked: Set when it is time to finish what is under way and to release the partition. Another member is to have
-            it, or it is lost, or ``Partitioner.run`` ends.
+        number: The partition number, starting at 0.
+        revoked: Set when the owner should finish its work and release the partition. This happens when it is
+            reassigned or lost, or when ``Partitioner.run`` is stopping.
     """
 
     _inner: source.Partition
 
     @property
     def number(self) -> int:
-        """Which one, from 0."""
+        """The partition number, starting at 0."""
         return self._inner.number
 
     @property
     def revoked(self) -> Event:
-        """Set when it is time to finish what is under way and to release the partition.
+        """Set when the owner should finish its work and release the partition.
 
-        Another member is to have it, or it is lost, or ``Partitioner.run`` ends.
+        This happens when it is reassigned or lost, or when ``Partitioner.run`` is stopping.
         """
         return cast("Event", self._wrap(self._inner.revoked))
 
     def release(self) -> bool:
-        """Give the partition up, for its next owner. May be called again.
+        """Release the partition to its next owner. Idempotent.
 
-        While the servers are away this goes on in the background, after the client's timeout or soon after a
-        cancellation.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background.
 
         Returns:
-            Whether it was held until now; False when it had been lost.
+            True if the partition was still held, False if it had been lost.
         """
         return run(self._inner.release())
 
@@ -66,15 +66,15 @@ class Partition(Held):
 
 
 class Partitioner(Openable):
-    """A member of a group that divides partitions among its members, each partition to one of them.
+    """A member of a group that divides partitions among its members, with one owner per partition.
 
     Args:
         client: The client.
         name: The group's name, without slashes.
-        partitions: How many partitions there are; the same number at every member.
-        ttl: Seconds after which the others take over when this process dies.
-        settle: Seconds the leader waits for more members to come or go before it deals anew.
-        owner: Text that begins this member's name; host and process id by default.
+        partitions: The number of partitions. Must be the same for all members.
+        ttl: Seconds until other members take over if this process dies.
+        settle: Seconds that the leader waits for further membership changes before rebalancing.
+        owner: The prefix of this member's name. Defaults to the host name and process id.
 
     Attributes:
         member: This member's name.
@@ -112,7 +112,10 @@ class Partitioner(Openable):
 
     @property
     def partitions(self) -> int:
-        """How many partitions there are; the same number at every member."""
+        """The number of partitions.
+
+        Must be the same for all members.
+        """
         return self._inner.partitions
 
     @property
@@ -122,25 +125,25 @@ class Partitioner(Openable):
 
     @property
     def owned(self) -> Mapping[int, Partition]:
-        """The partitions that this member owns at this moment, by number; revoked ones until they are released."""
+        """The partitions that this member owns, by number. Includes revoked partitions until they are released."""
         return cast("Mapping[int, Partition]", self._wrap(call(lambda: self._inner.owned)))
 
     @property
     def generation(self) -> int:
-        """The generation of the assignment that this member knows, 0 before there is one."""
+        """The generation of the latest assignment that this member has seen, or 0 if there is none."""
         return call(lambda: self._inner.generation)
 
     def next(self, *, timeout: float | timedelta | None = None) -> Partition:
-        """Return the next partition that fell to this member; the caller owes its release.
+        """Wait for the next partition that this member acquires. The caller must release it.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
+            TimeoutError: no partition was acquired within the timeout.
             StopIteration: the partitioner was closed or stopped.
-            ClientError: the servers refuse this member.
-            ForkedError: it was opened before the fork.
+            ClientError: the server rejected this member's requests.
+            ForkedError: the partitioner was opened in the parent process.
         """
         return cast("Partition", self._wrap(run(self._inner.next(timeout=timeout))))
 
@@ -151,46 +154,45 @@ class Partitioner(Openable):
         return cast("Partition", self._wrap(advance(self._inner)))
 
     def run(self, work: Callable[[Partition], None], *, drain: float | timedelta = 30.0) -> None:
-        """Run ``work(partition)`` as a thread for each partition of this member, until stopped, cancelled or closed.
+        """Run ``work(partition)`` in its own thread for each owned partition, until stopped, cancelled or closed.
 
-        The thread of a partition that is lost is cancelled. When ``work`` returns early, the member keeps the
-        partition, idle.
+        If a partition is lost, its thread is cancelled. If ``work`` returns early, the member keeps the partition idle.
 
         Args:
-            work: Should return soon after ``partition.revoked`` is set, which also tells that this method ends.
-            drain: Seconds it is given for that before it is cancelled.
+            work: Should return soon after ``partition.revoked`` is set, which also happens on shutdown.
+            drain: Seconds to wait after revocation before cancelling ``work``.
 
         Raises:
-            Exception: what ``work`` raised; the other threads are cancelled then.
-            RuntimeError: it is called again after the partitioner was closed.
+            Exception: any exception from ``work``; the other threads are cancelled.
+            RuntimeError: the method was called again after the partitioner was closed.
         """
-        run(self._inner.run(working(work), drain=drain))
+        run(self._inner.run(as_handler(work), drain=drain))
 
     def stop(self) -> None:
-        """End :meth:`run`: it has the work under way finish, as if all partitions were revoked, and returns.
+        """Stop :meth:`run` gracefully, as if all partitions were revoked. Safe to call from a signal handler.
 
-        May be called by a signal's handler. Close the partitioner then, so that others take over, or run it again.
+        Afterwards, close the partitioner so that other members take over, or run it again.
         """
         call(self._inner.stop)
 
     def open(self, *, timeout: float | timedelta | None = None) -> Self:
-        """Join the group. Cancelling leaves nothing behind.
+        """Join the group. Cancellation-safe.
 
         Args:
-            timeout: Seconds to wait, also for servers that are away. When None, these are waited for as long as the
-                client's timeout says.
+            timeout: Seconds to wait, including for an unreachable cluster. By default, requests use the client's
+                timeout.
 
         Raises:
-            TimeoutError: it was not in time.
-            SizeConflictError: the group has another number of partitions.
-            ClientError: the servers refused.
+            TimeoutError: the group was not joined within the timeout.
+            SizeConflictError: the group has a different number of partitions.
+            ClientError: the server rejected a request.
         """
         return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
 
     def close(self) -> None:
-        """Leave the group: partitions that are still worked on are lost, the others take over at once.
+        """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
 
-        May be called again. While the servers are away this goes on in the background, after the client's timeout or
-        soon after a cancellation, and what is left behind ends with the ttl.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background. Any remaining keys expire with the TTL.
         """
         run(self._inner.close())

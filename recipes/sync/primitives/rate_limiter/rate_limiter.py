@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 class RateLimiter(Openable):
-    """At most so many calls a second, over all processes that use the same name.
+    """Limits the combined call rate of all processes that use the same name.
 
-    In any span of time there are at most ``rate`` calls a second, plus ``burst``, plus one for each process. Busy
-    processes get what idle ones leave. A process joins when it is opened, or else at its first call, and earns calls
-    from half a second later on: open it at the start if the first :meth:`try_acquire` is to pass.
+    Any interval allows at most ``rate`` calls per second, plus ``burst``, plus one call per process. Busy processes get
+    the capacity that idle ones leave. A process joins when opened or on its first call, and starts earning tokens half
+    a second later, so open it at startup if the first :meth:`try_acquire` must succeed.
 
     Args:
-        client: The client; limits are below its namespace.
+        client: The client. Limits are stored under its namespace.
         name: The limit's name, without slashes.
-        rate: Calls a second of all processes together. While they disagree, the lowest rate applies, with a warning.
-        burst: How many calls all processes together may make at once after a pause; a tenth of a second's by default.
-        ttl: Seconds after which the others get the share of a process that died.
+        rate: Calls per second across all processes. If they disagree, the lowest rate applies, with a warning.
+        burst: The burst size across all processes. Defaults to a tenth of ``rate``.
+        ttl: Seconds until the share of a dead process is redistributed.
 
     ::
 
@@ -51,49 +51,49 @@ class RateLimiter(Openable):
 
     @property
     def rate(self) -> float:
-        """Calls a second of all processes together.
+        """Calls per second across all processes.
 
-        While they disagree, the lowest rate applies, with a warning.
+        If they disagree, the lowest rate applies, with a warning.
         """
         return self._inner.rate
 
     def acquire(self, calls: int = 1, *, timeout: float | timedelta | None = None) -> None:
-        """Wait until a call may be made, first come, first served.
+        """Wait until a call is allowed. Waiters are served in FIFO order.
 
         Args:
-            calls: How many calls it counts as.
-            timeout: Seconds to wait; for ever when None.
+            calls: The number of calls to count.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            AcquireTimeoutError: the time passed; nothing is counted.
-            ClientError: this process could not join, since no server answered.
-            RuntimeError: it was closed.
+            AcquireTimeoutError: the timeout expired; no calls were counted.
+            ClientError: this process could not join because the cluster is unreachable.
+            RuntimeError: the limiter is closed.
         """
         run(self._inner.acquire(calls, timeout=timeout))
 
     def try_acquire(self, calls: int = 1) -> bool:
-        """Return whether a call may be made at this moment, and count it then.
+        """Count a call and return True if it is allowed now; otherwise return False without waiting.
 
         Raises:
-            ClientError: this process could not join, since no server answered.
-            RuntimeError: it was closed.
+            ClientError: this process could not join because the cluster is unreachable.
+            RuntimeError: the limiter is closed.
         """
         return run(self._inner.try_acquire(calls))
 
     @property
     def share(self) -> float:
-        """How many calls a second this process may make at present; 0 before it has joined."""
+        """This process's current share in calls per second, or 0 before it has joined."""
         return call(lambda: self._inner.share)
 
     def open(self) -> Self:
-        """Join. The first call does so too.
+        """Join the limit. The first call does this automatically.
 
         Raises:
-            ClientError: no server answered.
-            RuntimeError: it was closed.
+            ClientError: the cluster is unreachable.
+            RuntimeError: the limiter is closed.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Leave: the others get this process's share. Those who still wait get a RuntimeError."""
+        """Leave the limit and release this process's share. Pending calls raise RuntimeError."""
         run(self._inner.close())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, advance, call, enter, leave, run, working
+from recipes.sync.bridge import BlockingProxy, advance, as_handler, call, enter, leave, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 
 
 class Delivery(BlockingProxy):
-    """A message that this member has to handle; made by :class:`GroupSubscriber`.
+    """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
-    ``with`` it: when the body ends well the message is handled, which is stored in the background; when the body
-    raises the message comes again. Or call :meth:`done` or :meth:`failed`, which return when it is stored.
+    ``with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
+    body raises, the message is redelivered. Or call :meth:`done` or :meth:`failed`, which wait for the commit.
 
     Attributes:
         message: The message.
-        tries: How often it failed before.
+        tries: The number of earlier failed attempts.
     """
 
     _inner: source.Delivery
@@ -40,37 +40,37 @@ class Delivery(BlockingProxy):
 
     @property
     def tries(self) -> int:
-        """How often it failed before."""
+        """The number of earlier failed attempts."""
         return self._inner.tries
 
     def guard(self) -> Compare:
-        """Return the condition that this member still has the message's shard, for txns that handle the message."""
+        """Return the txn condition that this member still owns the message's shard."""
         return call(self._inner.guard)
 
     def done(self) -> None:
-        """Say that the message is handled; return when that is stored.
+        """Acknowledge the message and wait for the commit.
 
         Raises:
-            SessionLostError: the shard was lost meanwhile; another member gets the message again.
-            ClientError: the servers refused to store it; it is tried again in the background.
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
         """
         run(self._inner.done())
 
     def failed(self, reason: str = "") -> None:
-        """Say that the message failed: it comes again after a pause, or is put aside after too many tries.
+        """Report a failed attempt. The message is redelivered with backoff, or dead-lettered after its last attempt.
 
         Raises:
-            SessionLostError: the shard was lost meanwhile; another member gets the message again.
-            ClientError: the servers refused to store it; it is tried again in the background.
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
         """
         run(self._inner.failed(reason))
 
     def reject(self, reason: str = "") -> None:
-        """Put the message aside at once, since another try would not help. Raises what :meth:`failed` does."""
+        """Dead-letter the message immediately, without further retries. Raises the same errors as :meth:`failed`."""
         run(self._inner.reject(reason))
 
     def release(self) -> None:
-        """Give the message back as if it had never been handed out: the try does not count."""
+        """Return the message for redelivery without counting this attempt."""
         run(self._inner.release())
 
     def __enter__(self) -> Message:
@@ -83,13 +83,13 @@ class Delivery(BlockingProxy):
 
 
 class GroupSubscriber(Openable):
-    """A member of a consumer group; made by ``Topic.consume``.
+    """A member of a consumer group. Created by ``Topic.consume``.
 
-    An iterator of :class:`Delivery`. Several threads may read it, to handle messages at the same time.
+    An iterator of :class:`Delivery`. Several threads may iterate over it to process messages concurrently.
 
     Attributes:
         group: The group's name.
-        last_gap: Where messages were trimmed before the group had handled them; None if that never happened.
+        last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
 
@@ -108,19 +108,19 @@ class GroupSubscriber(Openable):
 
     @property
     def last_gap(self) -> Resync | None:
-        """Where messages were trimmed before the group had handled them; None if that never happened."""
+        """The last range of messages trimmed before the group processed them, or None."""
         return self._inner.last_gap
 
     def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
-        """Return the next message to handle.
+        """Wait for the next delivery.
 
         Args:
-            timeout: Seconds to wait; for ever when None.
+            timeout: Seconds to wait. Defaults to no limit.
 
         Raises:
-            TimeoutError: there was none in time.
+            TimeoutError: no message arrived within the timeout.
             StopIteration: the subscription was closed.
-            ForkedError: it was opened before the fork.
+            ForkedError: the subscription was opened in the parent process.
         """
         return cast("Delivery", self._wrap(run(self._inner.next(timeout=timeout))))
 
@@ -139,24 +139,23 @@ class GroupSubscriber(Openable):
         drain: float | timedelta = DRAIN_SECONDS,
         timeout: float | timedelta | None = None,
     ) -> None:
-        """Run ``handler(message)`` as a thread for each message, until :meth:`stop`, a cancellation or Ctrl-C.
+        """Run ``handler(message)`` for each message, until :meth:`stop`, cancellation or Ctrl-C.
 
-        A message whose handler raises is logged with its traceback and tried again later; the others go on, except
-        those with the same key, which wait. Servers that are away are waited for, from the start on. At its end it
-        takes no more messages, and waits for the handlers under way. It joins the group and leaves it, unless the
-        subscription is open already, and may be called again.
+        If the handler raises, the traceback is logged and the message is retried later; only messages with the same key
+        wait for it. Requests are retried while the cluster is unreachable, including at startup. On shutdown the member
+        stops taking messages and waits for running handlers. This method joins and leaves the group unless the
+        subscription is already open, and can be called again after it returns.
 
         Args:
-            handler: Handles one message, which is done when it returns.
-            concurrency: How many messages are handled at a time.
-            retry_delay: As for ``Topic.consume``, which says it when None.
-            drain: Seconds that handlers are given to end by themselves when it is stopped, or when their shard moves
-                to another member. Then they are cancelled; a blocking one is waited for, and its outcome counts.
-            timeout: Seconds for each message, after which its try has failed and its handler is no longer waited for;
-                no limit when None.
+            handler: Processes one message. The message is acknowledged when the handler returns.
+            concurrency: The maximum number of messages processed concurrently.
+            retry_delay: Overrides the ``retry_delay`` of ``Topic.consume``.
+            drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
+                cancelled; a blocking handler is waited for, and its outcome counts.
+            timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
 
         Raises:
-            ClientError: the servers refused for good, for lack of permission say.
+            ClientError: a permanent error occurred, such as permission denied.
             RuntimeError: the subscription was closed.
 
         ::
@@ -168,49 +167,49 @@ class GroupSubscriber(Openable):
         """
         run(
             self._inner.run(
-                working(handler), concurrency=concurrency, retry_delay=retry_delay, drain=drain, timeout=timeout
+                as_handler(handler), concurrency=concurrency, retry_delay=retry_delay, drain=drain, timeout=timeout
             )
         )
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: it takes no more messages, waits for those under way, and returns.
+        """Stop every :meth:`run` call gracefully: take no new messages and wait for running handlers.
 
-        If there is none, the next one returns at once. May be called by a signal's handler.
+        If no call is in progress, the next one returns immediately. Safe to call from a signal handler.
         """
         call(self._inner.stop)
 
     def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
-        """Return messages that the group put aside, oldest first.
+        """Return the group's dead letters, oldest first.
 
         Args:
-            limit: At most so many.
+            limit: The maximum number to return.
             timeout: Deadline in seconds.
         """
         return run(self._inner.dead_letters(limit=limit, timeout=timeout))
 
     def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
-        """Have the group handle dead letters once more, with their tries forgotten: those with these ids, or all.
+        """Redeliver dead letters to the group, and reset their attempt counts.
 
-        The group need not be joined. Each comes to the member that has its shard, after others with the same key that
-        were published later.
+        This does not require joining the group. Each message goes to the owner of its shard, and arrives after messages
+        with the same key that were published later.
 
         Args:
-            ids: The messages' ids.
+            ids: The messages' ids. Defaults to all dead letters.
             timeout: Deadline of each request in seconds.
 
         Returns:
-            How many were given back.
+            The number of messages requeued.
         """
         return run(self._inner.retry(*ids, timeout=timeout))
 
     def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Delete the group with its progress and dead letters, atomically; return the number of keys removed.
+        """Atomically delete the group's offsets and dead letters. Return the number of keys removed.
 
-        The topic's messages stay. The group need not be joined.
+        The topic's messages are kept. This does not require joining the group.
 
         Args:
-            force: Delete it even if members are running. They keep running, and start again with the oldest message.
-            timeout: Deadline in seconds; defaults to the client's.
+            force: Delete even if members are running. They keep running, and restart from the oldest message.
+            timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             InUseError: members are running; nothing was deleted.
@@ -221,15 +220,15 @@ class GroupSubscriber(Openable):
         """Join the group.
 
         Raises:
-            SizeConflictError: the other members divide the topic into another number of shards.
-            ClientError: the servers could not be asked.
+            SizeConflictError: the other members use a different number of shards.
+            ClientError: a request was rejected or the cluster is unreachable.
         """
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Leave the group. Messages that were handed out and not done go to other members.
+        """Leave the group. Unacknowledged messages are redelivered to other members. Idempotent.
 
-        May be called again. While the servers are away this goes on in the background, after the client's timeout or
-        soon after a cancellation; messages that were handled last may come again then.
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background. The most recently processed messages may then be redelivered.
         """
         run(self._inner.close())
