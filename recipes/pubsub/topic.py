@@ -36,7 +36,7 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Operation, Put
 from recipes.errors import LeaseNotFoundError
 from recipes.primitives.keys import MEMBERS
-from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
+from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
 from recipes.pubsub.deduplication import note_revision, published_at, recent_revision
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
@@ -203,7 +203,8 @@ class Topic:
         *,
         shards: int = 8,
         replay: bool = True,
-        tries: int = 5,
+        max_tries: int = DEFAULT_TRIES,
+        tries: int = DEFAULT_TRIES,
         ttl: int | timedelta = 10,
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
@@ -217,7 +218,7 @@ class Topic:
             group: The group's name, without slashes.
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
             replay: Start a new group at the oldest retained message instead of the next published one.
-            tries: The number of attempts before a message is dead-lettered.
+            max_tries: The number of attempts before a message is dead-lettered.
             ttl: Seconds until other members take over if this process dies.
             retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
                 320. Use 0 to retry immediately.
@@ -229,6 +230,7 @@ class Topic:
             group,
             shards=shards,
             replay=replay,
+            max_tries=max_tries,
             tries=tries,
             ttl=ttl,
             retry_delay=retry_delay,

@@ -16,6 +16,9 @@ DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 HIDDEN = {"after_fork"}
+ALIASED_METHODS = {"Delivery.done", "Delivery.failed"}
+ALIASED_PARAMETERS = {"tries": "max_tries", "reason": "error"}
+"""Released names that still work. The reference shows only the preferred ones."""
 
 
 class _Verbatim(str):
@@ -81,11 +84,13 @@ def signature(name: str, function: object) -> str:
 
     found = inspect.signature(function)
     parameters = []
+    renamed = {old: new for old, new in ALIASED_PARAMETERS.items() if {old, new} <= found.parameters.keys()}
     for each in found.parameters.values():
         plain = each.default is each.empty or "<" not in repr(each.default)
-        if each.name not in ("self", "cls"):
+        if each.name not in ("self", "cls", *renamed.values()):
             default = each.default if plain else _Verbatim("...")
-            parameters.append(each.replace(annotation=written(each.annotation), default=default))
+            shown = renamed.get(each.name, each.name)
+            parameters.append(each.replace(name=shown, annotation=written(each.annotation), default=default))
     returns = found.empty if inspect.isclass(function) else written(found.return_annotation)
     call = f"{name}{found.replace(parameters=parameters, return_annotation=returns)}"
     return f"async {call}" if inspect.iscoroutinefunction(function) else call
@@ -112,7 +117,7 @@ def _members(kind: type, links: Mapping[str, str]) -> Iterator[tuple[str, str, s
     own = [base for base in kind.__mro__ if base not in described and base.__module__.startswith(("recipes", "kvs"))]
     for name in dict.fromkeys(name for base in own for name in vars(base)):
         value = getattr(kind, name, None)
-        if name.startswith("_") or name in HIDDEN:
+        if name.startswith("_") or name in HIDDEN or f"{kind.__name__}.{name}" in ALIASED_METHODS:
             continue
         if isinstance(value, property):
             returns = getattr(value.fget, "__annotations__", {}).get("return")

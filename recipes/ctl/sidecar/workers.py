@@ -102,7 +102,7 @@ class _ProgramWorker:
         self._flags = flags = invocation.flags
         self._jobs = whole_number("--jobs", flags.number("jobs"))
         self._count = whole_number("--count", flags.number("count")) if "count" in flags.given else None
-        self._tries = whole_number("--tries", flags.number("tries"))
+        self._tries = whole_number("--max-tries", flags.number("max-tries"))
         self._retry_delay = seconds_of(invocation, "retry-delay")
         self._timeout = seconds_of(invocation, "timeout") or None
         self._keep = seconds_of(invocation, "keep") or None
@@ -136,7 +136,7 @@ class _ProgramWorker:
             shards=self._flags.number("shards"),
             replay=self._flags.on("replay"),
             ttl=self._flags.number("ttl"),
-            tries=self._tries,
+            max_tries=self._tries,
             retry_delay=self._retry_delay,
             keep=self._keep,
         )
@@ -153,7 +153,7 @@ class _ProgramWorker:
     def _delivery_attempt(self, delivery: Delivery, claim: Partition) -> _Attempt:
         message = delivery.message
         environ = {"KVCTL_TOPIC": self._name, "KVCTL_OFFSET": str(message.offset)}
-        ends = delivery.done, delivery.failed, delivery.reject, delivery.release
+        ends = delivery.ack, delivery.nack, delivery.reject, delivery.release
         return _Attempt(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
 
     async def _handle(self, source: AsyncIterator[J], attempt_of: Callable[[J], _Attempt]) -> None:

@@ -158,7 +158,7 @@ class Work:
         self.name = _name("pool", name)
         self.queue = Queue(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items)
         self._client = client
-        self._max_tries = max_tries
+        self.max_tries = max_tries
         self._retry_delay = retry_delay
         self._keep = keep
         self._max_items = max_items
@@ -290,7 +290,7 @@ class Work:
         drain_seconds = duration("drain", drain, zero=True)
         work = self
         if retry_delay is not None:
-            work = Work(self._client, self.name, max_tries=self._max_tries, retry_delay=retry_delay, keep=self._keep)
+            work = Work(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
 
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
@@ -324,7 +324,7 @@ class Work:
         return Queue(
             self._client,
             name,
-            max_tries=self._max_tries,
+            max_tries=self.max_tries,
             retry_delay=self._retry_delay,
             keep=self._keep,
             max_items=self._max_items,

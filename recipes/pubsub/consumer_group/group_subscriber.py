@@ -56,6 +56,27 @@ DRAIN_SECONDS = 30.0
 """How long in-flight messages may take when their shard is reassigned, unless ``run`` overrides it."""
 
 
+class _Default(int):
+    """A default value that can be distinguished from the same number passed explicitly."""
+
+
+DEFAULT_TRIES: int = _Default(5)
+"""The default of ``max_tries`` and of its alias ``tries``."""
+
+
+def _max_tries(max_tries: int, tries: int) -> int:
+    """Return the validated ``max_tries``, which may have been passed under its alias."""
+    if tries is DEFAULT_TRIES:
+        return int(whole_number("max_tries", max_tries))
+    if max_tries is not DEFAULT_TRIES and max_tries != tries:
+        raise _conflict("max_tries", max_tries, "tries", tries)
+    return whole_number("tries", tries)
+
+
+def _conflict(name: str, value: object, alias: str, other: object) -> ValueError:
+    return ValueError(f"{name}={value!r} conflicts with its alias {alias}={other!r}: pass only {name}")
+
+
 def _text(show: Callable[[object], str], reason: object) -> str:
     """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
     try:
@@ -68,7 +89,7 @@ class Delivery:
     """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
     ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
-    body raises, the message is redelivered. Or call :meth:`done` or :meth:`failed`, which wait for the commit.
+    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
 
     Attributes:
         message: The message.
@@ -85,7 +106,7 @@ class Delivery:
         """Return the txn condition that this member still owns the message's shard."""
         return self._shard.partition.guard()
 
-    async def done(self) -> None:
+    async def ack(self) -> None:
         """Acknowledge the message and wait for the commit.
 
         Raises:
@@ -97,23 +118,43 @@ class Delivery:
             self._shard.done(self.message)
             await self._shard.stored()
 
-    async def failed(self, reason: str = "") -> None:
-        """Report a failed attempt. The message is redelivered with backoff, or dead-lettered after its last attempt.
+    async def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
+        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+            delay: Seconds before this member redelivers the message. Defaults to the group's backoff.
 
         Raises:
-            SessionLostError: the shard was lost; the message is redelivered to another member.
-            ClientError: the commit failed; it is retried in the background.
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
         """
-        if not self._settled:
-            self._settled = True
-            self._shard.failed(self.message, _text(str, reason))
-            await self._shard.stored()
+        await self._fail(error, delay=None if delay is None else duration("delay", delay, zero=True))
 
-    async def reject(self, reason: str = "") -> None:
-        """Dead-letter the message immediately, without further retries. Raises the same errors as :meth:`failed`."""
+    async def reject(self, reason: str = "", *, error: str = "") -> None:
+        """Dead-letter the message immediately, without further retries.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        if reason and error and reason != error:
+            raise _conflict("error", error, "reason", reason)
+        await self._fail(error or reason, final=True)
+
+    async def done(self) -> None:
+        """Alias of :meth:`ack`."""
+        await self.ack()
+
+    async def failed(self, reason: str = "") -> None:
+        """Alias of :meth:`nack`."""
+        await self.nack(reason)
+
+    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False) -> None:
         if not self._settled:
             self._settled = True
-            self._shard.failed(self.message, _text(str, reason), final=True)
+            self._shard.failed(self.message, _text(str, error), delay=delay, final=final)
             await self._shard.stored()
 
     async def release(self) -> None:
@@ -135,7 +176,7 @@ class Delivery:
             self._shard.done(self.message)
         elif isinstance(error, Exception):
             try:
-                await self.failed(_text(repr, error))
+                await self.nack(_text(repr, error))
             except RecipeError as refused:
                 logger.info("%s", refused)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed
@@ -152,6 +193,7 @@ class GroupSubscriber(Openable):
 
     Attributes:
         group: The group's name.
+        max_tries: The number of attempts before a message is dead-lettered.
         last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
@@ -170,7 +212,8 @@ class GroupSubscriber(Openable):
         *,
         shards: int,
         replay: bool,
-        tries: int,
+        max_tries: int = DEFAULT_TRIES,
+        tries: int = DEFAULT_TRIES,
         ttl: int | timedelta,
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
@@ -184,7 +227,7 @@ class GroupSubscriber(Openable):
         self._base = keys.group(group)
         self._letters = DeadLetters(client, keys, group, keep=keep)
         self._shards = whole_number("shards", shards)
-        self._tries = whole_number("tries", tries)
+        self.max_tries = _max_tries(max_tries, tries)
         self._replay = replay
         self._ttl = ttl
         self._partitioner = self._new_partitioner()
@@ -494,7 +537,7 @@ class GroupSubscriber(Openable):
             group=self.group,
             letters=self._letters,
             shards=self._shards,
-            tries=self._tries,
+            tries=self.max_tries,
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,

@@ -159,8 +159,8 @@ class Shard:
         self._backlog.done(message)
         self._has_changed()
 
-    def failed(self, message: Message, reason: str, *, final: bool = False) -> None:
-        """Count a failed attempt. The message is redelivered after a backoff, or dead-lettered.
+    def failed(self, message: Message, reason: str, *, delay: float | None = None, final: bool = False) -> None:
+        """Count a failed attempt. The message is redelivered after ``delay`` or the backoff, or dead-lettered.
 
         Raises:
             SessionLostError: the shard was lost or released.
@@ -168,7 +168,7 @@ class Shard:
         self._check(message)
         if self._backlog.failed(message, reason, final=final):
             pause = min(retry_seconds(self._settings.retry_delay(), self._backlog.tries(message)), RETRY_SECONDS_MAX)
-            asyncio.get_running_loop().call_later(pause, self._retry, message)
+            asyncio.get_running_loop().call_later(pause if delay is None else delay, self._retry, message)
         self._has_changed()
 
     def _retry(self, message: Message) -> None:

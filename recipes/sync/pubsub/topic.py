@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes._base.serialization import to_value
 from recipes.pubsub import topic as source
+from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES
 from recipes.pubsub.topic import MESSAGES_KEPT
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 from recipes.sync.serializing import serialized_values
@@ -133,7 +134,8 @@ class Topic(BlockingProxy):
         *,
         shards: int = 8,
         replay: bool = True,
-        tries: int = 5,
+        max_tries: int = DEFAULT_TRIES,
+        tries: int = DEFAULT_TRIES,
         ttl: int | timedelta = 10,
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
@@ -147,7 +149,7 @@ class Topic(BlockingProxy):
             group: The group's name, without slashes.
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
             replay: Start a new group at the oldest retained message instead of the next published one.
-            tries: The number of attempts before a message is dead-lettered.
+            max_tries: The number of attempts before a message is dead-lettered.
             ttl: Seconds until other members take over if this process dies.
             retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
                 320. Use 0 to retry immediately.
@@ -161,6 +163,7 @@ class Topic(BlockingProxy):
                     group,
                     shards=shards,
                     replay=replay,
+                    max_tries=max_tries,
                     tries=tries,
                     ttl=ttl,
                     retry_delay=retry_delay,

@@ -86,7 +86,7 @@ async def test_the_exit_code_settles_the_item(endpoint: str, side: Side) -> None
     for value in ("0", "65", "3"):
         await side.put(value)
     program = ("sh", "-c", "c=$(cat); : ${KVCTL_ITEM_ID:?} ${KVCTL_FENCING_TOKEN:?}; echo $c:$KVCTL_TRY; exit $c")
-    flags = ("--count=4", "--tries=2", "--retry-delay=1ms", "--drain=0")
+    flags = ("--count=4", "--max-tries=2", "--retry-delay=1ms", "--drain=0")
     code, out, err = await kvctl_here(endpoint, *side.works, *flags, "--", *program)
     assert (code, sorted(out.split())) == (0, ["0:1", "3:1", "3:2", "65:1"]), err
     assert await dead_letters(endpoint, side) == {

@@ -106,6 +106,11 @@ class Work(BlockingProxy):
         """The pool's queue."""
         return cast("Queue", self._wrap(self._inner.queue))
 
+    @property
+    def max_tries(self) -> int:
+        """The number of attempts before a job is dead-lettered in :attr:`queue`."""
+        return self._inner.max_tries
+
     def submit(
         self,
         value: Storable,

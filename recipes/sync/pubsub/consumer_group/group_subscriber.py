@@ -24,7 +24,7 @@ class Delivery(BlockingProxy):
     """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
     ``with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
-    body raises, the message is redelivered. Or call :meth:`done` or :meth:`failed`, which wait for the commit.
+    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
 
     Attributes:
         message: The message.
@@ -47,27 +47,45 @@ class Delivery(BlockingProxy):
         """Return the txn condition that this member still owns the message's shard."""
         return call(self._inner.guard)
 
-    def done(self) -> None:
+    def ack(self) -> None:
         """Acknowledge the message and wait for the commit.
 
         Raises:
             SessionLostError: the shard was lost; the message is redelivered to another member.
             ClientError: the commit failed; it is retried in the background.
         """
+        run(self._inner.ack())
+
+    def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
+        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+            delay: Seconds before this member redelivers the message. Defaults to the group's backoff.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        run(self._inner.nack(error, delay=delay))
+
+    def reject(self, reason: str = "", *, error: str = "") -> None:
+        """Dead-letter the message immediately, without further retries.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        run(self._inner.reject(reason, error=error))
+
+    def done(self) -> None:
+        """Alias of :meth:`ack`."""
         run(self._inner.done())
 
     def failed(self, reason: str = "") -> None:
-        """Report a failed attempt. The message is redelivered with backoff, or dead-lettered after its last attempt.
-
-        Raises:
-            SessionLostError: the shard was lost; the message is redelivered to another member.
-            ClientError: the commit failed; it is retried in the background.
-        """
+        """Alias of :meth:`nack`."""
         run(self._inner.failed(reason))
-
-    def reject(self, reason: str = "") -> None:
-        """Dead-letter the message immediately, without further retries. Raises the same errors as :meth:`failed`."""
-        run(self._inner.reject(reason))
 
     def release(self) -> None:
         """Return the message for redelivery without counting this attempt."""
@@ -89,6 +107,7 @@ class GroupSubscriber(Openable):
 
     Attributes:
         group: The group's name.
+        max_tries: The number of attempts before a message is dead-lettered.
         last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
@@ -110,6 +129,11 @@ class GroupSubscriber(Openable):
     def last_gap(self) -> Resync | None:
         """The last range of messages trimmed before the group processed them, or None."""
         return self._inner.last_gap
+
+    @property
+    def max_tries(self) -> int:
+        """The number of attempts before a message is dead-lettered."""
+        return self._inner.max_tries
 
     def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
         """Wait for the next delivery.
