@@ -120,7 +120,7 @@ def test_mistakes_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         (["revoke", "nobody"], "has issued no certificate to nobody"),
         (["member", "both", "10.0.0.1"], ""),
         (["client", "both"], ""),
-        (["revoke", "both"], "say clients/both or members/both"),
+        (["revoke", "both"], "use clients/both or members/both"),
         (["revoke", "members/both"], ""),
     ]
     for (step, *rest), message in steps:

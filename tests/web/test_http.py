@@ -23,8 +23,8 @@ def test_every_path_of_the_gateway_has_an_rpc() -> None:
     assert len(routes) == 51
     assert routes["kv/put"].path == b"/etcdserverpb.KV/Put"
     assert routes["kv/lease/revoke"] is routes["lease/revoke"]
-    assert routes["election/observe"].answers_stream
-    assert routes["watch"].takes_stream
+    assert routes["election/observe"].server_streaming
+    assert routes["watch"].client_streaming
 
 
 @pytest.mark.asyncio
