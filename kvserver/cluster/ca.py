@@ -111,11 +111,6 @@ def serial_of(certificate: str) -> int:
     return x509.load_pem_x509_certificate(certificate.encode()).serial_number
 
 
-def expiry_of(certificate: str) -> int:
-    """Return when a certificate expires, in seconds since 1970."""
-    return int(x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc.timestamp())
-
-
 def only(files: Mapping[str, str], names: Iterable[str]) -> PemFiles:
     """Return the files that have one of these names, in their order."""
     return {name: files[name] for name in names if name in files}

@@ -180,8 +180,8 @@ class CertDirectory:
             for path in self.path.glob("*-ca.crl"):
                 revoked |= revoked_serials(path.read_bytes())
             for holder, path in paths.items():
-                one = x509.load_pem_x509_certificate(path.read_bytes())
-                found.append(Listed(holder, int(one.not_valid_after_utc.timestamp()), one.serial_number in revoked))
+                pem = path.read_bytes()
+                found.append(Listed(holder, expiry_of(pem), _serial_of(pem) in revoked))
         except ValueError as error:
             raise StartupError(f"{path} is damaged: {error}") from error
         return found
@@ -224,6 +224,11 @@ def check_name(name: str) -> None:
 def member_hosts(named: Sequence[str]) -> list[str]:
     """Return the given hosts plus the loopback names, for a member certificate. A URL raises ``StartupError``."""
     return list(dict.fromkeys((*map(_host, named), *LOCAL_HOSTS)))
+
+
+def expiry_of(certificate: bytes) -> int:
+    """Return a PEM certificate's expiry as a Unix timestamp."""
+    return int(x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp())
 
 
 def _serial_of(certificate: bytes) -> int:

@@ -102,16 +102,15 @@ class TlsConnection:
 
     def chain(self, *, verified: bool) -> list[Mapping[str, Any]]:
         """Return the verified chain up to the trusted CA, or the chain as sent, formatted like :attr:`certificate`."""
-        session = self._tls._sslobj  # type: ignore[attr-defined]  # the public methods (3.13) return unparsed DER
-        chain = session.get_verified_chain() if verified else session.get_unverified_chain()
-        return [one.get_info() for one in chain or ()]
+        return [one.get_info() for one in self._peer_chain(verified=verified)]
 
     def certificates(self) -> list[bytes]:
         """Return the certificates that the peer sent as DER, leaf first."""
-        if hasattr(self._tls, "get_unverified_chain"):  # since Python 3.13
-            return list(self._tls.get_unverified_chain())
-        chain = self._tls._sslobj.get_unverified_chain()  # type: ignore[attr-defined]  # the same before it was public
-        return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in chain or ()]
+        return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in self._peer_chain(verified=False)]
+
+    def _peer_chain(self, *, verified: bool) -> list[Any]:
+        session = self._tls._sslobj  # type: ignore[attr-defined]  # the public methods (3.13) return unparsed DER
+        return (session.get_verified_chain() if verified else session.get_unverified_chain()) or []
 
     # -- bytes ----------------------------------------------------------------------------------------------------
 

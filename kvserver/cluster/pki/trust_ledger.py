@@ -19,13 +19,13 @@ from urllib.parse import quote
 
 from kvserver import errors
 from kvserver.cluster.bootstrap.join_tokens import Verifier
-from kvserver.cluster.ca import CLIENTS_CA, MEMBERS_CA, PUBLIC, PemFiles, expiry_of, only, serial_of
+from kvserver.cluster.ca import CLIENTS_CA, MEMBERS_CA, PUBLIC, PemFiles, only, serial_of
 from kvserver.errors import Code, KvError
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member
 from kvserver.node.service import outcome
-from kvserver.security.cert_directory import ISSUED, Listed
+from kvserver.security.cert_directory import ISSUED, Listed, expiry_of
 from kvserver.security.revocation import lineage_of, revoked_serials
 from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
 
@@ -95,7 +95,9 @@ class TrustLedger:
         files, expiries = self.authorities(), self._below(_EXPIRES)
         lists = only(files, (MEMBERS_REVOKED, CLIENTS_REVOKED)).values()
         revoked = {lineage_of(serial) for text in lists for serial in revoked_serials(text.encode())}
-        authorities = [Listed(name.removesuffix(".crt"), expiry_of(files[name])) for name in (MEMBERS_CA, CLIENTS_CA)]
+        authorities = [
+            Listed(name.removesuffix(".crt"), expiry_of(files[name].encode())) for name in (MEMBERS_CA, CLIENTS_CA)
+        ]
         return authorities + [
             Listed(holder, int(expiries.get(f"{serial:x}", 0)), lineage_of(serial) in revoked)
             for serial, holder, _ in self.issued()
@@ -110,7 +112,8 @@ class TrustLedger:
         entries: dict[str, str] = {}
         for certificate in certificates:
             serial = f"{serial_of(certificate):x}"
-            entries |= {_ISSUED + serial: f"{holder} {member_id:x}", _EXPIRES + serial: str(expiry_of(certificate))}
+            expiry = expiry_of(certificate.encode())
+            entries |= {_ISSUED + serial: f"{holder} {member_id:x}", _EXPIRES + serial: str(expiry)}
         if any(name not in self._engine.machine.membership.settings for name in entries):
             await self.change(entries)
 
