@@ -11,7 +11,7 @@ import ast
 import re
 from collections.abc import Iterator
 
-from kvserver.security.handshake_errors import _MEANINGS
+from kvserver.security.handshake_errors import _DESCRIPTIONS
 from recipes import errors
 from tests.docs.pages import ROOT
 
@@ -55,7 +55,7 @@ def _texts(node: ast.AST) -> Iterator[str]:
 
 def messages() -> dict[str, str]:
     """Return each message that has at least three fixed words, with the place where it is made."""
-    found = dict.fromkeys(_MEANINGS.values(), "kvserver/security/handshake_errors.py")
+    found = dict.fromkeys(_DESCRIPTIONS.values(), "kvserver/security/handshake_errors.py")
     for name, value in vars(errors).items():
         if isinstance(value, type) and issubclass(value, errors.RecipeError):
             found[name] = "recipes/errors.py"
