@@ -1,4 +1,4 @@
-"""kvserver: a coordination node that speaks the etcd v3 protocol."""
+"""kvserver: a distributed key-value store that implements the etcd v3 protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``kvserver`` and ``python -m kvserver``: the command, loaded once Ctrl-C may come."""
+"""Entry point of ``kvserver`` and ``python -m kvserver``. Sets up Ctrl-C handling before importing the CLI."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 def main() -> int:
     """Run the command with the process's arguments; return the exit code."""
-    # Loading takes a moment. Until a node runs that has something to finish, Ctrl-C just ends the process.
+    # Imports take a moment. Until a node is running there is nothing to clean up, so Ctrl-C just kills the process.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     from kvserver.system.runtime import tune_interpreter
 

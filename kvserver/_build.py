@@ -8,7 +8,7 @@ from setuptools.command.sdist import sdist
 
 
 def stamp(root: str) -> None:
-    """Write the commit into the copy of the package below a directory."""
+    """Write the commit ID into the copy of the package under ``root``."""
     module = run_path("kvserver/commit.py")
     Path(root, "kvserver", module["STAMP"]).write_text(module["commit"]() + "\n")
 

@@ -1,9 +1,8 @@
-"""The ``kvserver`` command: reads the configuration, sets up logging, runs one node until it is told to stop.
+"""The ``kvserver`` command: loads the configuration, sets up logging and runs one node until it is stopped.
 
-Exit codes are etcd's, as supervisors rely on them: 2 for a command line that cannot be read, 1 for a configuration or
-a start that fails and for a node that had to give up, 0 for ``--help`` and ``--version``; after SIGINT and SIGTERM the
-node stops gracefully and then ends by that signal (as process 1 of a container: with 0). On SIGHUP it opens its
-log files anew, and goes on.
+Exit codes match etcd's, because supervisors rely on them: 2 for an invalid command line; 1 for an invalid
+configuration, a failed start or a fatal error; 0 for ``--help`` and ``--version``. On SIGINT or SIGTERM the node shuts
+down gracefully and re-raises the signal (as PID 1 in a container, it exits with 0). On SIGHUP it reopens its log files.
 """
 
 from __future__ import annotations
@@ -48,22 +47,22 @@ _USAGE = """Usage:
     Serve clients on port N and other members on N+1 of this machine, with the data in N.etcd.
 
   kvserver --join HOST,HOST,HOST --token-file FILE
-    Found a secure cluster with these machines, join it, or come back; the same line everywhere, at every start.
+    Bootstrap, join or rejoin a secure cluster of these machines. Use the same command everywhere, at every start.
 
   kvserver token create|list|rotate|revoke
-    Make and revoke the tokens for --join; see kvserver token --help.
+    Manage the tokens for --join; see kvserver token --help.
 
   kvserver restore BACKUP
-    Let such a cluster begin anew with a backup; see kvserver restore --help.
+    Restore such a cluster from a backup; see kvserver restore --help.
 
   kvserver cluster [--size N]
-    Run a whole cluster on this machine, for development; see kvserver cluster --help.
+    Run a local development cluster; see kvserver cluster --help.
 
   kvserver cert init|member|client|revoke|save|restore
-    Make the certificates of a secure cluster; see kvserver cert --help.
+    Manage the certificates of a secure cluster; see kvserver cert --help.
 
   kvserver systemd-unit [flags]
-    Print the unit with which systemd runs this program; see kvserver systemd-unit --help.
+    Print a systemd unit for this node; see kvserver systemd-unit --help.
 
   kvserver --version
     Show the version of kvserver, and of etcd that it is compatible with.
@@ -108,10 +107,10 @@ def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, with the keys of etcd's log: level, ts, caller, msg, then the fields given as extra."""
+    """Formats records as JSON lines with etcd's keys (level, ts, caller, msg), followed by the ``extra`` fields."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Write a record."""
+        """Format a record."""
         line = {
             "level": _LEVEL_NAMES.get(record.levelno, record.levelname.lower()),
             "ts": _timestamp(record),
@@ -123,10 +122,10 @@ class JsonFormatter(logging.Formatter):
 
 
 class ConsoleFormatter(logging.Formatter):
-    """One line of tab separated columns for people, the extra fields as JSON at its end."""
+    """Formats records as human-readable, tab-separated columns, followed by the ``extra`` fields as JSON."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Write a record."""
+        """Format a record."""
         columns = [_timestamp(record), record.levelname, f"{record.name}:{record.lineno}", record.getMessage()]
         extra = _extra_fields(record)
         trace = extra.pop("stacktrace", None)
@@ -136,10 +135,10 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def set_up_logging(level: str = "info", log_format: str = "", outputs: Sequence[str] = ("default",)) -> None:
-    """Send the process's log where the flags say; without a format, in the one for people where it is a terminal.
+    """Configure logging from the flags. The format defaults to console on a terminal and JSON elsewhere.
 
     Raises:
-        StartupError: a log file cannot be opened.
+        StartupError: A log file cannot be opened.
     """
     handlers: list[logging.Handler] = []
     for output in outputs or ("default",):
@@ -167,7 +166,7 @@ def set_up_logging(level: str = "info", log_format: str = "", outputs: Sequence[
 
 
 def reopen_log_files() -> None:
-    """Open the log's files anew, after a rotation has renamed them; where that fails, the old file stays in use."""
+    """Reopen the log files after rotation. If that fails, keep writing to the old file."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler, logging.FileHandler):
             try:
@@ -178,11 +177,11 @@ def reopen_log_files() -> None:
                     old.close()
             except OSError as error:
                 log.error("failed to reopen a log file", extra={"path": handler.baseFilename, "error": str(error)})
-    log.info("received SIGHUP; going on")
+    log.info("received SIGHUP; continuing")
 
 
 def version_text() -> str:
-    """Return the lines of ``--version``; the first four are in the form that tools parse of etcd's."""
+    """Return the output of ``--version``. The first four lines follow etcd's format, which tools parse."""
     from kvserver.commit import commit
 
     machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine().lower())
@@ -202,7 +201,7 @@ def _listed(flags: Sequence[str]) -> str:
 
 
 def help_text() -> str:
-    """Return the text of ``--help``, made from the flags."""
+    """Return the output of ``--help``, generated from the flags."""
     lines = [_USAGE]
     section = ""
     refused: dict[str, list[str]] = {}
@@ -226,20 +225,20 @@ def help_text() -> str:
         lines.append(f"  --{spec.name.replace('_', '-')} '{shown}'\n    {flag.help}")
         if flag.idle:
             lines.append(f"    No effect in this version: {flag.idle}.")
-    lines.append("\nNot supported yet, and refused:")
+    lines.append("\nNot supported yet (rejected at startup):")
     for reason, names in refused.items():
         lines.append(f"{_listed(names)}\n    {reason[0].upper()}{reason[1:]}.")
-    lines.append("\nFlags of etcd that are accepted and change nothing:")
+    lines.append("\nFlags of etcd that are accepted but ignored:")
     lines.append(_listed([f"--{name}" for name in sorted(IGNORED)]))
     lines.append(
-        "\nEvery flag may also be given as environment variable, ETCD_NAME or KVSERVER_NAME for --name, and in the "
-        "configuration file."
+        "\nEvery flag can also be set in the configuration file or as an environment variable (ETCD_NAME or "
+        "KVSERVER_NAME for --name)."
     )
     return "\n".join(lines) + "\n"
 
 
 def _raise_descriptor_limit() -> None:
-    """Use all descriptors that the process may have, as Go programs do."""
+    """Raise the soft file descriptor limit to the hard limit, as Go programs do."""
     try:
         import resource
     except ImportError:  # not on Windows
@@ -249,17 +248,17 @@ def _raise_descriptor_limit() -> None:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         except (ValueError, OSError):
-            log.debug("the limit of %d descriptors cannot be raised", soft)
+            log.debug("cannot raise the file descriptor limit from %d", soft)
 
 
 async def serve(config: Config) -> signal.Signals | None:
-    """Run a node until SIGINT or SIGTERM, or until it ends by itself.
+    """Run a node until it receives SIGINT or SIGTERM, or stops on its own.
 
     Returns:
-        The signal that ended it.
+        The signal that stopped it, if any.
 
     Raises:
-        StartupError: the node cannot start, or could not go on.
+        StartupError: The node failed to start or hit a fatal error.
     """
     loop = asyncio.get_running_loop()
     if os.name == "posix":  # before the imports, which take a while
@@ -296,7 +295,7 @@ async def serve(config: Config) -> signal.Signals | None:
                     log.info("serving the console", extra={"address": address})
         await server.wait_closed()
 
-    # A member that waits for the others of its cluster has to stop when it is told to, as well as one that serves.
+    # Run in a task, so that a signal also stops a member that is still waiting for its peers.
     working = loop.create_task(work())
     try:
         await asyncio.wait((stop, working), return_when=asyncio.FIRST_COMPLETED)
@@ -321,7 +320,7 @@ def _run(config: Config) -> signal.Signals | None:
 
 
 def _end_by(received: signal.Signals) -> int:
-    """End the process by the signal that stopped it, as etcd does, so that its parent sees why it ended."""
+    """Re-raise the signal that stopped the node, as etcd does, so that the parent process sees the cause."""
     logging.shutdown()
     if os.name != "posix" or os.getpid() == 1:
         return 0
@@ -334,7 +333,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command.
 
     Args:
-        argv: arguments without the program's name; those of the process by default.
+        argv: The arguments without the program name. Defaults to ``sys.argv[1:]``.
 
     Returns:
         The exit code.
@@ -385,14 +384,14 @@ def main(argv: Sequence[str] | None = None) -> int:
         faulthandler.enable()  # a crash in a C library, as when memory runs out, leaves the stacks on stderr
     try:
         received = _run(config)
-    except MemberRemovedError as error:  # a success, as in etcd: whoever supervises it must not start it again
-        log.warning("the member ends", extra={"reason": str(error)})
+    except MemberRemovedError as error:  # exit with 0, as etcd does, so that supervisors do not restart it
+        log.warning("the member is shutting down", extra={"reason": str(error)})
         return 0
     except StartupError as error:
-        log.critical("failed to start or to go on", extra={"error": str(error)})
+        log.critical("failed to start or keep running", extra={"error": str(error)})
         return EXIT_FAILURE
-    except OSError as error:  # of the machine, not of ours: a directory that is a file, no rights, a full disk
-        log.critical("failed to start or to go on", extra={"error": str(error)})
+    except OSError as error:  # an environment problem, not a bug: wrong file type, permissions, full disk
+        log.critical("failed to start or keep running", extra={"error": str(error)})
         return EXIT_FAILURE
     except KeyboardInterrupt:
         return _end_by(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""Which commit this program was made from. The build runs this file too, so it imports nothing of the package."""
+"""The git commit that this package was built from. The build runs this file, so it must not import the package."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import subprocess
 from pathlib import Path
 
 STAMP = "commit.txt"
-"""Beside this file in a package that was built from a checkout."""
+"""The file that holds the commit ID in a package built from a checkout."""
 
 
 def commit() -> str:
-    """Return the commit's short id, with ``-dirty`` if tracked files differed from it; empty if it is unknown."""
+    """Return the short commit ID, with ``-dirty`` if tracked files were modified, or "" if unknown."""
     package = Path(__file__).resolve().parent
     if (package / STAMP).exists():
         return (package / STAMP).read_text().strip()
-    if not (package.parent / ".git").exists():  # git would look further up, and find the project that uses this one
+    if not (package.parent / ".git").exists():  # git would search upwards and find the enclosing project
         return ""
     command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
     try:

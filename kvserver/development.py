@@ -1,15 +1,15 @@
-"""``kvserver cluster``: a whole cluster on this machine, for development and for trying things out.
+"""``kvserver cluster``: run a local cluster for development and experiments.
 
     $ kvserver cluster --size 3
     ...
     export ETCDCTL_ENDPOINTS=http://127.0.0.1:40001,http://127.0.0.1:40002,http://127.0.0.1:40003
 
-Every member is a process of its own, started with the flags that a real deployment has. Its log comes through with its
-name in front. A member that ends is not started again, since whoever tries things out wants to see them: the command
-that brings it back is printed. Ctrl-C stops all.
+Each member is a separate process with the flags of a real deployment. Its log lines are prefixed with its name. A
+member that exits is not restarted, so that failures can be observed; the command to restart it is printed instead.
+Ctrl-C stops all members.
 
-The members' addresses belong to the cluster's data, so they are kept beside it, in ``cluster.json``: the same directory
-gives the same cluster again.
+Member addresses are part of the cluster's data, so they are stored next to it in ``cluster.json``. Reusing a directory
+restarts the same cluster.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ SIZE_MAX = 7
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where one member listens, and whether it speaks TLS there."""
+    """The name and ports of one member, and whether it uses TLS."""
 
     name: str
     client_port: int
@@ -52,12 +52,12 @@ class Place:
 
     @property
     def client_url(self) -> str:
-        """Where clients reach it."""
+        """The URL for clients."""
         return f"{self._scheme}://127.0.0.1:{self.client_port}"
 
     @property
     def peer_url(self) -> str:
-        """Where the other members reach it."""
+        """The URL for peers."""
         return f"{self._scheme}://127.0.0.1:{self.peer_port}"
 
     @property
@@ -66,7 +66,7 @@ class Place:
 
 
 def choose_places(size: int, client_port_base: int | None, secure: bool = False) -> list[Place]:
-    """Choose the members' ports: client ports from a base on, with peer ports behind them, or all free ones.
+    """Choose the members' ports: consecutive client ports from a base, then the peer ports, or any free ports.
 
     >>> [(place.name, place.client_port, place.peer_port) for place in choose_places(3, 2379)]
     [('m1', 2379, 2382), ('m2', 2380, 2383), ('m3', 2381, 2384)]
@@ -74,17 +74,17 @@ def choose_places(size: int, client_port_base: int | None, secure: bool = False)
     if client_port_base is not None:
         ports = list(range(client_port_base, client_port_base + 2 * size))
     else:
-        with ExitStack() as stack:  # all are held until the last is known, so that none comes twice
+        with ExitStack() as stack:  # keep all sockets open until the end, so that no port repeats
             probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * size)]
             ports = [probe.getsockname()[1] for probe in probes]
     return [Place(f"m{number + 1}", ports[number], ports[size + number], secure) for number in range(size)]
 
 
 def places_of(directory: Path, size: int | None, client_port_base: int | None, secure: bool = False) -> list[Place]:
-    """Return where the members of a directory's cluster listen; chosen and noted there if it has none yet.
+    """Return the member addresses stored in a directory. For a new cluster, choose and store them.
 
     Raises:
-        StartupError: the directory holds another cluster than the one asked for.
+        StartupError: The directory holds a cluster that does not match the arguments.
     """
     note = directory / "cluster.json"
     if not note.exists():
@@ -98,19 +98,19 @@ def places_of(directory: Path, size: int | None, client_port_base: int | None, s
     except (ValueError, TypeError) as error:
         raise StartupError(f"{note} cannot be read: {error}") from error
     if size not in (None, len(places)):
-        raise StartupError(f"--size={size}: the cluster in {directory} has {len(places)} members; add them by kvctl")
+        raise StartupError(f"--size={size}: the cluster in {directory} has {len(places)} members; add more with kvctl")
     if client_port_base not in (None, places[0].client_port):
         raise StartupError(
             f"--client-port-base={client_port_base}: the cluster in {directory} listens from port "
-            f"{places[0].client_port} on; leave the flag out, or choose another directory"
+            f"{places[0].client_port} on; omit the flag, or choose another directory"
         )
     if secure and not places[0].secure:
-        raise StartupError(f"--secure: the cluster in {directory} was made without; choose another directory")
+        raise StartupError(f"--secure: the cluster in {directory} was created without TLS; choose another directory")
     return places
 
 
 def issue_certificates(directory: Path, places: Sequence[Place]) -> Path:
-    """Make the certificates of a secure cluster, anew at each start; return the folder of a client named root."""
+    """Issue fresh certificates for a secure cluster. Return the directory of the client certificate for root."""
     from kvserver.security.cert_directory import CertDirectory
 
     certificates = CertDirectory(directory / "certs")
@@ -141,15 +141,15 @@ def command_of(place: Place, places: Sequence[Place], directory: Path, flags: Se
 
 
 class LocalCluster:
-    """The members' processes and their logs.
+    """Runs the member processes of a local cluster and forwards their logs.
 
     Args:
-        places: where they listen.
-        directory: where each has its data directory.
-        flags: further flags for every member.
-        colour: whether the logs' names are coloured.
-        client: the folder with a client's certificate; None when the cluster speaks plainly.
-        console: whether to serve the console too.
+        places: The members' addresses.
+        directory: The parent of the members' data directories.
+        flags: Extra flags for every member.
+        colour: Whether to colour the member names in the log.
+        client: The directory of a client certificate, or None if the cluster does not use TLS.
+        console: Whether to also serve the web console.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ class LocalCluster:
         self._console = ConsoleProcess(urls, client=needed, flags=["--sign-in"]) if console else None
 
     async def run(self, stop: asyncio.Event) -> int:
-        """Run all members until told to stop, or until none is left; return the exit code."""
+        """Run until ``stop`` is set or all members have exited. Return the exit code."""
         async with asyncio.TaskGroup() as tasks:
             members = [tasks.create_task(self._run_member(number)) for number in range(len(self._places))]
             asked = tasks.create_task(stop.wait())
@@ -228,7 +228,7 @@ class LocalCluster:
         _say("\n".join((f"{len(self._places)} members are ready; Ctrl-C stops them.", *exports)))
 
     async def _show_console(self, console: ConsoleProcess) -> None:
-        """Serve the console from the moment when all members are ready."""
+        """Serve the console once all members are ready."""
         try:
             await self._all_ready.wait()
             address = await console.start()
@@ -248,7 +248,7 @@ class LocalCluster:
         except TimeoutError:
             for process in running:
                 if process.returncode is None:
-                    _say(f"process {process.pid} does not stop: killed")
+                    _say(f"process {process.pid} did not stop in time: killed")
                     process.kill()
 
 
@@ -257,7 +257,7 @@ async def _all_ended(tasks: Sequence[asyncio.Task[None]]) -> None:
 
 
 async def _read_line(stream: asyncio.StreamReader) -> bytes:
-    """Read a line; of one that is longer than any log line should be, a part."""
+    """Read a line, or a part of it if it exceeds the buffer limit."""
     try:
         return await stream.readuntil(b"\n")
     except asyncio.IncompleteReadError as error:
@@ -267,7 +267,7 @@ async def _read_line(stream: asyncio.StreamReader) -> bytes:
 
 
 def _export(name: str, value: str) -> str:
-    """Return the line that sets a variable in the user's shell, which on Windows is taken to be PowerShell."""
+    """Return the shell command that sets a variable. On Windows, assume PowerShell."""
     return f"$env:{name} = {_quote(value)}" if sys.platform == "win32" else f"export {name}={_quote(value)}"
 
 
@@ -299,19 +299,22 @@ def _size(text: str) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="kvserver cluster",
-        description="Run a whole cluster on this machine, for development. Each member is a process of its own.",
-        epilog="What follows -- goes to every member: kvserver cluster -- --snapshot-count=1000",
+        description="Run a local cluster for development. Each member is a separate process.",
+        epilog="Flags after -- are passed to every member: kvserver cluster -- --snapshot-count=1000",
     )
-    parser.add_argument("--size", type=_size, help="number of members (3)")
+    parser.add_argument("--size", type=_size, help="number of members (default: 3)")
     parser.add_argument(
-        "--data-dir", type=Path, help="where the members keep their data (a temporary directory, removed at the end)"
+        "--data-dir", type=Path, help="directory for the members' data (default: temporary, removed on exit)"
     )
     parser.add_argument(
-        "--client-port-base", type=_port, metavar="PORT", help="first client port; the peer ports follow (free ports)"
+        "--client-port-base",
+        type=_port,
+        metavar="PORT",
+        help="first client port; peer ports follow (default: free ports)",
     )
-    parser.add_argument("--secure", action="store_true", help="speak TLS everywhere, with certificates made for it")
-    parser.add_argument("--no-console", action="store_true", help="do without the web page that shows the cluster")
-    parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="further flags of kvserver for every member")
+    parser.add_argument("--secure", action="store_true", help="use TLS everywhere, with generated certificates")
+    parser.add_argument("--no-console", action="store_true", help="do not serve the web console")
+    parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="extra kvserver flags for every member")
     return parser
 
 
@@ -326,8 +329,8 @@ def main(arguments: Sequence[str]) -> int:
     parser = _parser()
     options = parser.parse_args(arguments)
     if options.flags and not options.flags[0].startswith("-"):
-        parser.error(f"{options.flags[0]!r} is no flag; the number of members is --size")
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # an interrupted start leaves no directory behind
+        parser.error(f"{options.flags[0]!r} is not a flag; set the number of members with --size")
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # so that an interrupted start cleans up
     directory: Path | None = options.data_dir
     own = Path(tempfile.mkdtemp(prefix="kvserver-cluster-")) if directory is None else None
     try:

@@ -1,8 +1,8 @@
-"""The error tree: every error of the protocol with its gRPC code and its text, and the HTTP status of each code.
+"""The server's exceptions: protocol errors with their gRPC codes and messages, and the matching HTTP statuses.
 
-A request fails with a :class:`KvError`. Protocol errors are its subclasses with the exact text of the etcd v3 protocol,
-since clients compare texts. What an operator meets (a bad flag, a damaged file) are the ``StartupError`` family: their
-message names the flag or the file and says what to do.
+A failed request raises a :class:`KvError`. Its protocol subclasses use the exact etcd v3 messages, because clients
+compare them. Operator-facing problems, such as a bad flag or a corrupt file, raise ``StartupError``. Its message names
+the flag or file and says how to fix it.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from enum import IntEnum
 from typing import ClassVar
 
 TROUBLESHOOTING = "docs/troubleshooting.md"
-"""The page that explains each message. It is named beside a message, never in a text that clients compare."""
+"""The page that explains each message. Mention it next to a message, never inside one that clients compare."""
 
 SEE_TROUBLESHOOTING = f"For what to do, search kvserver's {TROUBLESHOOTING} for this message."
 
 NO_VOTE_YET = "this member is to take a place among the voters, and does not vote yet"
-"""What a spare says in ``/readyz`` and among the errors of its status, while a gap among the voters waits for it."""
+"""Reported in ``/readyz`` and the status errors by a spare that is about to fill a voter vacancy."""
 
 
 class Code(IntEnum):
@@ -60,13 +60,13 @@ HTTP_STATUS: dict[int, int] = {
     Code.DATA_LOSS: 500,
     Code.UNAUTHENTICATED: 401,
 }
-"""HTTP status of each gRPC code, as the JSON gateway answers it."""
+"""The HTTP status that the JSON gateway returns for each gRPC code."""
 
 
 class KvError(Exception):
-    """A request that failed: a gRPC code and a text for the caller.
+    """A failed request, with a gRPC code and a message for the caller.
 
-    Subclasses fix both; an instance of the base class carries what it was given.
+    Subclasses define both as class attributes. The base class takes them as arguments.
     """
 
     code: int = Code.UNKNOWN
@@ -80,16 +80,16 @@ class KvError(Exception):
         super().__init__(self.message)
 
     def as_result(self) -> KvError:
-        """Return this error without its traceback, to be kept as a value.
+        """Return this error without its traceback, so that it can be stored as a value.
 
-        A frame that keeps an error and is part of its traceback is a reference cycle. That would hold the request,
-        which may be megabytes, until the garbage collector runs.
+        Storing an error in a frame of its own traceback creates a reference cycle. That would keep the request,
+        possibly megabytes, alive until the next garbage collection.
         """
         return self.with_traceback(None)
 
 
 class ProtocolError(KvError):
-    """Base of the errors that the protocol names: code and text are fixed by the class."""
+    """Base class of the errors defined by the etcd protocol. Each subclass has a fixed code and message."""
 
     TABLE: ClassVar[list[type[ProtocolError]]] = []
 
@@ -308,7 +308,7 @@ class DowngradeTargetError(ProtocolError):
 
 
 class DowngradeRefusedError(KvError):
-    """A downgrade needs no permission here."""
+    """kvserver has no downgrade mode to enable."""
 
     code = Code.FAILED_PRECONDITION
     message = (
@@ -318,10 +318,10 @@ class DowngradeRefusedError(KvError):
 
 
 class UsersTooEarlyError(KvError):
-    """A member could not understand users and roles yet."""
+    """Users and roles are unavailable because a member may not support them yet."""
 
     code = Code.FAILED_PRECONDITION
-    message = "kvserver: no users and roles before all members run this release and have agreed on its version"
+    message = "kvserver: users and roles are unavailable until all members run this release and agree on its version"
 
 
 class NotLeaderError(ProtocolError):
@@ -335,7 +335,7 @@ class NotCapableError(ProtocolError):
 
 
 class NotSupportedForLearnerError(ProtocolError):
-    # Clients of etcd 3.6 and later are told FAILED_PRECONDITION; see api.calls.learner_error.
+    # Clients of etcd 3.6 and later get FAILED_PRECONDITION; see api.calls.learner_error.
     code = Code.UNAVAILABLE
     message = "etcdserver: rpc not supported for learner"
 
@@ -411,22 +411,22 @@ class DeadlineExceededError(ProtocolError):
 
 
 class StateReplacedError(KvError):
-    """A long read was overtaken by the state of another member, which took the place of the one it read."""
+    """A long read was aborted because a snapshot from another member replaced the state."""
 
     code = Code.UNAVAILABLE
     message = "kvserver: this member was far behind and got a newer state meanwhile; ask again"
 
 
 class StartupError(Exception):
-    """The node cannot start, or cannot go on; the message says what is wrong and what to do."""
+    """The node cannot start or keep running. The message gives the cause and the fix."""
 
 
 class MemberRemovedError(StartupError):
-    """This member was removed from its cluster; nothing is wrong, and nothing is left to do for it."""
+    """This member was removed from its cluster and should exit normally."""
 
 
 class MemberFencedError(StartupError):
-    """The data directory was rolled back or cloned, and must never take part in its cluster again."""
+    """The data directory was rolled back or cloned, and must never rejoin its cluster."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(
@@ -437,8 +437,8 @@ class MemberFencedError(StartupError):
 
 
 class ConfigError(StartupError):
-    """A flag, environment variable or configuration file is wrong; names it and its value."""
+    """A flag, environment variable or configuration file is invalid. The message names it and its value."""
 
 
 class DataDirError(StartupError):
-    """The data directory is locked, foreign, of another format or damaged; names the file."""
+    """The data directory is locked, foreign, corrupt or in an unsupported format. The message names the file."""

@@ -1,239 +1,253 @@
-"""Every bound of the server in one place, each with the reason for its size.
+"""All server limits, each with the reason for its value.
 
-A queue, buffer, retry or request without a bound is a way to lose the process; a bound nobody can find is a riddle for
-its operator. Units stand last in the names. Values that an operator may change are defaults of ``kvserver.config``.
+Every queue, buffer, retry and request is bounded, and the bounds live here so that operators can find them. Names end
+with their unit. Values that operators can change are the defaults of ``kvserver.config``.
 """
 
 from __future__ import annotations
 
 REQUEST_BYTES_MAX = 1_572_864
-"""Largest client request, 1.5 MiB: etcd's default for ``--max-request-bytes``; a Raft entry has to fit one append."""
+"""Maximum client request size, 1.5 MiB: etcd's default for ``--max-request-bytes``. An entry must fit one append."""
 
 INPUT_FILE_BYTES_MAX = 16 * 1024 * 1024
-"""A settings file, template, crontab, certificate or key that a command reads: far more than any real one."""
+"""Maximum size of a settings file, template, crontab, certificate or key. Far larger than any real one."""
 
 INPUT_LARGE_FILE_BYTES_MAX = 128 * 1024 * 1024
-"""A revocation list, or a file that ``kvctl template`` replaces: programs write these, and they can be long."""
+"""Maximum size of a revocation list or a ``kvctl template`` target. These are generated and can be large."""
 
 INPUT_LINE_BYTES_MAX = 64 * 1024
-"""A password or an answer on standard input."""
+"""Maximum length of a password or prompt response on standard input."""
 
 TXN_OPERATIONS_MAX = 128
-"""Operations in one list of a txn: etcd's default for ``--max-txn-ops``."""
+"""Maximum operations in one list of a txn: etcd's default for ``--max-txn-ops``."""
 
 WAL_SEGMENT_BYTES = 64 * 1024 * 1024
-"""Size of a preallocated WAL segment, or an eighth of the quota if that is less. A snapshot is due when the log has
-grown by one segment, and by as much as the last snapshot is large."""
+"""Size of a preallocated WAL segment, capped at an eighth of the quota. A snapshot is due once the WAL has grown by one
+segment and by the size of the last snapshot.
+"""
 
 LOG_BOUND_BYTES_MIN = 1024 * 1024
-"""The smallest WAL segment, and the least that the log may keep in memory, however small the quota."""
+"""Lower bound on the WAL segment size and the in-memory log limit, regardless of the quota."""
 
 WAL_ZERO_AHEAD_BYTES = 256 * 1024
-"""Zeros written ahead of the log's end together with a batch: a block that was written before needs no journal commit
-when it is written again, which takes the median sync of 20 KB from 260 to 140 us. More makes the one batch that pays
-for it slower and gains nothing."""
+"""Zero-fill written past the end of the WAL with a batch. Overwriting a block needs no journal commit, which cuts the
+median 20 KB sync from 260 to 140 us. A larger value only slows the batch that writes the zeros.
+"""
 
 WAL_FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""Raw bytes of one WAL frame, so of one record: bounds the memory that reading a log may take. Larger batches are
-split into several frames."""
+"""Maximum uncompressed size of a WAL frame, and thus of a record. Bounds the memory needed to read the WAL. Larger
+batches are split.
+"""
 
 ENTRIES_RECORD_BYTES_MAX = 32 * 1024 * 1024
-"""Entry data of one record: more is split into several, so that with their lengths they always fit a frame."""
+"""Maximum entry data per record. More is split, so that a record with its length prefixes always fits a frame."""
 
 REQUEST_BYTES_CONFIGURABLE_MAX = 32 * 1024 * 1024
-"""Largest value of ``--max-request-bytes``: one entry has to fit one record, and one message a connection's share."""
+"""Upper bound on ``--max-request-bytes``. An entry must fit one record, and a message a connection's buffer."""
 
 WAL_COMPRESS_BYTES_MIN = 512
-"""Records below this are stored raw: compressing 300 bytes saves no disk block. At most one sector (512), because a raw
-payload must never hold a whole sector of zeros; see ``kvserver.storage.segment``."""
+"""Smaller records are stored uncompressed, since compressing them saves no disk block. Must not exceed one sector
+(512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.segment``.
+"""
 
 WAL_READ_BYTES = 1024 * 1024
-"""Bytes read at a time when a log is scanned."""
+"""Read size when scanning the WAL."""
 
 SNAPSHOT_CHUNK_BYTES_MAX = 64 * 1024 * 1024
-"""Largest chunk of a snapshot file, and so the memory that writing or reading one may take, however large the snapshot.
-Most have a quarter of a megabyte; the largest hold one value of the largest configurable request, or two million
-leases."""
+"""Maximum chunk size in a snapshot file, which bounds the memory needed to read or write any snapshot. Most chunks are
+256 KiB. The largest hold one value of the maximum configurable request size, or two million leases.
+"""
 
 SNAPSHOT_SYNC_BYTES = 8 * 1024 * 1024
-"""A snapshot being written is synced whenever so much is dirty, so that its flush does not delay the log's syncs."""
+"""A snapshot is synced after this many dirty bytes, so that one large flush does not delay WAL syncs."""
 
 SNAPSHOT_PIECE_BYTES = 128 * 1024
-"""What one message of Maintenance.Snapshot carries, about: far below what gRPC clients accept, and 1 ms of work."""
+"""Approximate payload of a Maintenance.Snapshot message: well below gRPC client limits, and 1 ms of work."""
 
 BACKUP_RETRY_SECONDS = 600.0
-"""After a scheduled backup failed: soon enough for an hourly one, and no load on a disk that is full."""
+"""Retry delay after a failed scheduled backup. Short enough for hourly backups, without hammering a full disk."""
 
 SNAPSHOTS_KEPT = 2
-"""Snapshots kept: the newest and one to fall back on."""
+"""Number of snapshots to retain: the newest and one fallback."""
 
 WIRE_MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + 512 * 1024
-"""Largest gRPC message the server receives: the largest request and etcd's allowance for what gRPC adds, so that a
-request slightly too large is refused by name ("request is too large"), a huge one before it is in memory."""
+"""Maximum received gRPC message size: the maximum request plus etcd's overhead allowance. A slightly oversized request
+gets "request is too large"; a huge one is rejected before it is buffered.
+"""
 
 WIRE_STREAMS_MAX = 32_768
-"""Streams open at once on one connection. An open watch costs 2.3 kB, so what one peer can make the server hold
-stays near 75 MB. Not announced, as in etcd: a client that knows a limit lets further calls wait behind its watches for
-ever. A stream above the limit is refused, which clients repeat or report. ``--max-concurrent-streams`` sets and
-announces another one."""
+"""Maximum concurrent streams per connection. An open watch costs 2.3 kB, so one peer can pin about 75 MB. As in etcd,
+the limit is not advertised, because a client that knows it would queue calls behind its watches forever. Excess streams
+are refused, and clients retry or report that. ``--max-concurrent-streams`` sets and advertises a different limit.
+"""
 
 WIRE_HEADER_LIST_BYTES_MAX = 64 * 1024
-"""Decoded header list of one request: auth tokens are the largest thing in it. A request above it is reset."""
+"""Maximum decoded header list size; auth tokens are its largest part. Larger requests are reset."""
 
 WIRE_HEADER_BLOCK_BYTES_MAX = 256 * 1024
-"""Header block, decoded or not, that is read to its end although its request is going to be reset: skipping a part
-would spoil the connection's compression table. Reading that much takes a third of a second at worst. Above it HPACK
-bombs begin, and the connection ends."""
+"""Maximum header block, encoded or decoded, that is still fully decoded for a request that will be reset, because
+skipping would corrupt the HPACK table. That takes at most a third of a second. Anything larger is treated as an HPACK
+bomb and closes the connection.
+"""
 
 WIRE_CONTINUATIONS_MAX = 64
-"""CONTINUATION frames of one header block: the largest header block has sixteen full ones; 64 leaves room for peers
-that fragment, and ends a flood (CVE-2024-27316)."""
+"""Maximum CONTINUATION frames per header block. The largest block needs 16; 64 allows for peers that fragment and still
+stops a flood (CVE-2024-27316).
+"""
 
 WIRE_RESET_BURST = 2000
 WIRE_RESETS_PER_SECOND = 1000
-"""Streams that a peer may reset, or make us reset, without our calming it down (rapid reset, CVE-2023-44487,
-CVE-2025-8671). The burst lets two rounds of a connection's deadlines expire at the same moment; the rate is below what
-ordinary calls cost. The attacks send tens of thousands a second."""
+"""Rate limit on stream resets that a peer sends or provokes (rapid reset, CVE-2023-44487, CVE-2025-8671). The burst
+lets two rounds of a connection's deadlines expire together. The rate costs less than ordinary calls; attacks send tens
+of thousands per second.
+"""
 
 WIRE_SETTINGS_BURST = 100
 WIRE_SETTINGS_PER_SECOND = 10
-"""SETTINGS frames accepted (CVE-2019-9515): libraries send one or two; some adapt windows once a round trip."""
+"""Rate limit on SETTINGS frames (CVE-2019-9515). Libraries send one or two; some tune windows once per round trip."""
 
 WIRE_PING_MIN_SECONDS = 5.0
-"""Keep-alive pings may come this often while streams are open: etcd's ``--grpc-keepalive-min-time``."""
+"""Minimum keepalive ping interval while streams are open: etcd's ``--grpc-keepalive-min-time``."""
 
 WIRE_PING_IDLE_MIN_SECONDS = 7200.0
-"""Pings without an open stream may come this often: what grpc-go enforces unless told otherwise."""
+"""Minimum ping interval without open streams: grpc-go's default."""
 
 WIRE_PING_STRIKES_MAX = 2
-"""Pings that may come too early between two answers: grpc-go's number. The next one is answered "too_many_pings"."""
+"""Early pings tolerated between two responses, as in grpc-go. The next one gets "too_many_pings"."""
 
 WIRE_KEEPALIVE_INTERVAL_SECONDS = 7200.0
 WIRE_KEEPALIVE_TIMEOUT_SECONDS = 20.0
-"""The server pings a silent connection after the interval and drops it when nothing comes back for the timeout: etcd's
-``--grpc-keepalive-interval`` and ``--grpc-keepalive-timeout``."""
+"""The server pings an idle connection after the interval and closes it if nothing arrives within the timeout: etcd's
+``--grpc-keepalive-interval`` and ``--grpc-keepalive-timeout``.
+"""
 
 WIRE_HANDSHAKE_SECONDS = 10.0
-"""From accepting a connection to the client's preface and SETTINGS: a silent connection holds a descriptor so long."""
+"""Timeout for the client's preface and SETTINGS. Bounds how long a silent connection holds a descriptor."""
 
 WIRE_LINGER_SECONDS = 1.0
-"""How long a connection that ends with a GOAWAY still reads (and drops) what comes: closing a socket with unread data
-would reset it, and the peer would not learn why."""
+"""How long to keep reading and discarding input after a GOAWAY. Closing a socket with unread data would send a reset,
+and the peer would lose the reason.
+"""
 
 WIRE_IDLE_FRAMES_BASE = 1000
 WIRE_IDLE_FRAMES_PER_WORK = 10
-"""Frames that carry no work (WINDOW_UPDATE, PRIORITY, empty DATA, unknown types, resets of closed streams, a server's
-pings): a fixed number, and so many more for each stream opened and each DATA frame in either direction. Clients send
-two or three window updates a message, grpc-go's server one ping a request; one-byte window games, ping floods and
-empty-frame floods (CVE-2019-9511, -9512, -9518) reach the bound. One frame a second is always allowed."""
+"""Budget for frames that carry no work (WINDOW_UPDATE, PRIORITY, empty DATA, unknown types, resets of closed streams,
+server pings): a base amount, plus credit for each opened stream and each DATA frame in either direction. Clients send
+two or three window updates per message, and grpc-go's server one ping per request. One-byte window updates, ping floods
+and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed.
+"""
 
 WIRE_STREAM_WINDOW_BYTES = 1024 * 1024
-"""Receive window of a stream: a request of the largest size needs one WINDOW_UPDATE."""
+"""Receive window of a stream. A maximum-size request needs one WINDOW_UPDATE."""
 
 WIRE_CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
-"""Receive window of a connection: what may be under way; given back on receipt, so that no stream waits for another."""
+"""Receive window of a connection. It is replenished on receipt, so streams never block each other."""
 
 WIRE_PARTIAL_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of unfinished request messages held for one connection; the stream that would exceed it is refused."""
+"""Maximum buffered bytes of incomplete requests per connection. A stream that would exceed it is refused."""
 
 WIRE_QUEUED_BYTES_MAX = 128 * 1024 * 1024
-"""Answers held for one connection whose peer grants no window or does not read: a few large ranges at once. Above it
-further answers fail. One answer alone may be larger."""
+"""Maximum queued response bytes for a peer that grants no window or does not read: a few large ranges. Further
+responses fail. A single response may be larger.
+"""
 
 WIRE_STALL_SECONDS = 60.0
-"""A connection for which more than two high-water marks wait and whose peer takes nothing for so long is dropped: its
-memory would otherwise be held for as long as the peer likes."""
+"""A connection is closed if more than twice the high-water mark is queued and the peer reads nothing for this long.
+Otherwise the peer could pin that memory indefinitely.
+"""
 
 WIRE_STREAM_HIGH_WATER_BYTES = 1024 * 1024
 WIRE_STREAM_LOW_WATER_BYTES = 256 * 1024
-"""``buffered_bytes`` of a server stream above which its producer should stop, and to which it falls before
-``on_drained`` is called."""
+"""A stream's producer should pause when ``buffered_bytes`` exceeds the high-water mark. ``on_drained`` is called when
+it falls to the low-water mark.
+"""
 
 WIRE_SOCKET_HIGH_WATER_BYTES = 256 * 1024
-"""Bytes in the transport's buffer above which no more frames are made and no more requests are read."""
+"""Transport buffer size above which the connection stops producing frames and reading requests."""
 
 WIRE_PUMP_BYTES = 512 * 1024
-"""Queued bytes turned into frames at one go for one connection: a large answer neither stalls the loop nor the other
-streams."""
+"""Maximum bytes framed per connection in one pass, so that a large response stalls neither the event loop nor other
+streams.
+"""
 
 WIRE_GATHERED_BYTES_MAX = 1024
-"""Reads of up to so many bytes, a call or two, are handled together with those of other connections. Larger ones have
-enough for a turn of their own."""
+"""Reads up to this size (a call or two) are batched across connections. Larger reads are a batch on their own."""
 
 WIRE_FLUSH_BYTES = 512 * 1024
-"""Bytes written at one go for all connections together; those that are left have their turn in the loop's next pass."""
+"""Maximum bytes written across all connections in one event loop iteration. The rest wait for the next."""
 
 WIRE_STATUS_MESSAGE_BYTES_MAX = 4096
-"""``grpc-message`` of an answer: clients refuse header lists above 8 KiB."""
+"""Maximum length of ``grpc-message``. Clients reject header lists above 8 KiB."""
 
 WIRE_HEADER_BLOCKS_CACHED = 64
 WIRE_HEADER_BLOCK_CACHED_BYTES_MAX = 1024
-"""Header blocks (and request heads) remembered by a connection, and the largest remembered: a client uses a few
-methods, all with small blocks."""
+"""Number and maximum size of the header blocks cached per connection. A client uses few methods, all with small blocks.
+"""
 
 JSON_SCAN_BYTES_MAX = 65_536
-"""How far into a body that is not JSON the gateway looks for the fault to name: some 10 ms of work."""
+"""How far the gateway scans an invalid JSON body to locate the error: about 10 ms of work."""
 
 HTTP_FIRST_BYTES_SECONDS = 10.0
-"""From accepting a connection to the bytes that tell gRPC from HTTP: a silent client holds a descriptor no longer."""
+"""Timeout for the first bytes, which distinguish gRPC from HTTP. Stops silent clients from holding descriptors."""
 
 TLS_HANDSHAKE_SECONDS = 10.0
-"""How long a TLS handshake may wait for the client: bad links have time for the round trips, and a silent client does
-not hold a descriptor."""
+"""TLS handshake timeout. Allows for slow links, but stops silent clients from holding descriptors."""
 
 TLS_REVOCATION_POLL_SECONDS = 0.5
-"""How often a revocation list is checked for changes, to close the open connections of revoked certificates."""
+"""Poll interval for revocation lists, to close open connections that use revoked certificates."""
 
 TLS_HANDSHAKES_SLICE_SECONDS = 0.0003
-"""Computing for TLS handshakes in one pass of the loop, or one step if that takes longer: a hundred clients that
-connect at once are served soon, and those that are connected wait little."""
+"""CPU time for TLS handshakes per event loop iteration (at least one step). A burst of a hundred new clients is served
+quickly, with little delay for established connections.
+"""
 
 DISMISSAL_SECONDS = 1.0
-"""How long a connection that is refused may still send: closing it with unread data would reset it, and its client
-would not learn why."""
+"""How long to drain a rejected connection. Closing it with unread data would send a reset, and the client would lose
+the reason.
+"""
 
 HTTP_HEAD_SECONDS = 10.0
-"""From the first byte of an HTTP request's head to its last: ends slow-header attacks; an idle connection may stay."""
+"""Timeout from the first to the last byte of HTTP request headers. Stops slowloris; idle connections may stay."""
 
 HTTP_BODY_PAUSE_SECONDS = 30.0
-"""Longest pause within the body of a unary HTTP request: slow links have time, stalled ones do not hold a buffer."""
+"""Maximum gap in the body of a unary HTTP request. Allows slow links, but frees the buffers of stalled ones."""
 
 HTTP_HEAD_BYTES_MAX = 65_536
-"""Request line and headers of an HTTP request: the same 64 KiB as a gRPC header list."""
+"""Maximum size of an HTTP request line and headers: 64 KiB, as for a gRPC header list."""
 
 GRPC_OVERHEAD_BYTES = 524_288
-"""What a message may exceed ``--max-request-bytes`` by before it is refused unread: etcd's number."""
+"""How far a message may exceed ``--max-request-bytes`` before it is rejected unread: etcd's value."""
 
 HTTP_HEADS_CACHED = 1024
 HTTP_HEAD_CACHED_BYTES_MAX = 1024
-"""Parsed request heads remembered, and the largest remembered: a client repeats its head but for Content-Length."""
+"""Number and maximum size of cached parsed request headers. Clients repeat them except for Content-Length."""
 
 ACCEPT_BATCH = 64
-"""Connections accepted at one go: a burst is taken quickly, and the loop turns in between."""
+"""Connections accepted per event loop iteration. Absorbs bursts without starving other work."""
 
 ACCEPT_BATCH_TLS = 16
-"""The same on an encrypted port, where each costs a tenth of a millisecond before its handshake begins."""
+"""The accept batch size on a TLS port, where each connection costs 0.1 ms before its handshake."""
 
 ACCEPT_PAUSE_SECONDS = 0.5
-"""Rest after accepting failed for want of descriptors or memory; trying at once would spin."""
+"""Backoff after accept fails for lack of descriptors or memory. Retrying immediately would spin."""
 
 DESCRIPTORS_RESERVED = 150
-"""File descriptors that client connections leave to the log, snapshots and peers: etcd's number."""
+"""File descriptors reserved for the WAL, snapshots and peers: etcd's value."""
 
 WINDOWS_SOCKETS_MAX = 512
-"""Sockets of a server on Windows, the reserved ones included: Python's ``select`` takes no more there."""
+"""Maximum sockets on Windows, including reserved ones: the limit of Python's ``select`` there."""
 
 REFUSED_CONNECTION_LOGS_PER_SECOND = 10
-"""Log lines about connections that were no client's; a scanner must not fill the disk."""
+"""Rate limit on log lines about rejected connections, so that a port scanner cannot fill the disk."""
 
 MEMORY_BASE_BYTES = 64 * 1024 * 1024
-"""The part of the memory budget that the interpreter, its modules and the connections take."""
+"""The part of the memory budget reserved for the interpreter, modules and connections."""
 
 MEMORY_BUDGET_BYTES_MIN = 80 * 1024 * 1024
-"""The smallest memory budget: it leaves the store about 6 MiB."""
+"""Minimum memory budget. It leaves about 6 MiB for the store."""
 
 MEMORY_STORE_SHARE = 0.4
-"""The store's share of the rest. A member that receives a snapshot briefly holds two stores, and the log needs some."""
+"""The store's share of the remaining budget. Receiving a snapshot briefly needs two stores, plus the log."""
 
 MEMORY_KEY_BYTES = 200
 """Estimated overhead of a live key, and again of a key that has a history."""
@@ -245,11 +259,11 @@ MEMORY_LEASE_BYTES = 500
 """Estimated memory of a lease."""
 
 QUOTA_LEASE_BYTES = 64
-"""What a lease counts toward the quota under ``--space-policy=auto``."""
+"""Bytes that a lease counts toward the quota with ``--space-policy=auto``."""
 
 SPACE_PRESSURE_SHARE = 0.7
 SPACE_RELIEVED_SHARE = 0.5
-"""Above the first share of the budget the oldest history is compacted, down to the second."""
+"""When usage exceeds the first share of the budget, the oldest history is compacted down to the second."""
 
 SPACE_GROWTH_SHARE = 0.9
 SPACE_RESUME_SHARE = 0.88
@@ -259,308 +273,324 @@ SPACE_ALARM_QUIET_SECONDS = 2.0
 """The self-clearing alarm stays for this long after the last rejected write."""
 
 SPACE_WAITING_MAX = 10_000
-"""Writes that wait for compaction to make room; more than that is "too many requests"."""
+"""Maximum writes waiting for compaction to free space. Further writes get "too many requests"."""
 
 RESERVE_SMALL_BYTES = 4096
-"""Key and value of a small write, which may use the reserve if it is leased or an update."""
+"""Maximum key and value size of a small write, which may use the reserve if it is leased or an update."""
 
 RESERVE_LEASE_BYTES_MIN = 16 * 1024
 RESERVE_LEASE_BYTES_MAX = 1024 * 1024
-"""Bounds of what a lease may hold for a new key on it to use the reserve; between them, a sixteenth of it."""
+"""A new key may use the reserve only while its lease holds less than 1/16 of the reserve, clamped to this range."""
 
 RESERVE_LEASE_TTL_SECONDS = 300
 RESERVE_LONG_LEASE_SHARE = 0.95
 """Leases with a longer TTL are granted only up to this share of the budget, which leaves the rest to sessions."""
 
 PENDING_PROPOSALS_MAX = 100_000
-"""Writes that wait for the disk: about a second's worth at full speed; more than that is "too many requests"."""
+"""Maximum writes waiting for the disk, about one second at full speed. Further writes get "too many requests"."""
 
 FORWARDED_MAX = 4096
-"""Requests of one member that wait for the leader on another one, or for an election: some tens of milliseconds of
-work for a leader, and what a member without one collects before it says "too many requests"."""
+"""Maximum requests on one member waiting for a remote leader or an election: tens of milliseconds of leader work.
+Further requests get "too many requests".
+"""
 
 READ_RETRY_TICKS = 5
-"""A question for the read index that is not answered after so many heartbeat intervals is asked again: half a second
-by default, as etcd does."""
+"""Heartbeat intervals before a read index request is retried: half a second by default, as in etcd."""
 
 APPLY_LAG_ENTRIES_MAX = 5000
-"""Committed entries that wait to be applied; beyond it a member takes no more proposals: etcd's number."""
+"""Maximum committed but unapplied entries before a member rejects proposals: etcd's value."""
 
 APPLY_KEYS_AT_ONCE = 250
-"""Keys that one entry may touch in one go, up to 2 ms; an entry that touches more is applied in slices."""
+"""Maximum keys that an entry touches in one step, up to 2 ms. Larger entries are applied in slices."""
 
 APPLY_ENTRIES_AT_ONCE = 1000
-"""Entries that are applied in one turn, up to 4 ms. With fewer, a thousand clients that write cost more a request."""
+"""Entries applied per batch, up to 4 ms. Smaller batches raise the per-request cost with a thousand writers."""
 
 APPLY_OPERATIONS_AT_ONCE = 400
-"""Operations of long txns, and keys of deletes, after which a turn applies no more: 2 to 4 ms."""
+"""An apply batch ends after this many operations of long txns and deleted keys: 2 to 4 ms."""
 
 TXN_OPERATIONS_FEW = 8
-"""A txn of so many costs about as much as other entries."""
+"""A txn with at most this many operations costs about as much as any other entry."""
 
 TXN_BYTES_AT_ONCE = 8192
-"""A txn up to this size is taken apart and checked in one go, up to 2 ms, however many operations it has."""
+"""A txn up to this size is parsed and validated in one step (up to 2 ms), whatever its operation count."""
 
 TXN_BYTES_COUNTED_MAX = 65_536
-"""A larger one is taken apart and checked on a thread, however few operations it has."""
+"""A txn above this size is parsed and validated in a thread, whatever its operation count."""
 
 PENDING_READS_MAX = 100_000
-"""Reads that wait for the leader to be confirmed: as many as writes; more than that is "too many requests"."""
+"""Maximum reads waiting for leadership confirmation, as for writes. Further reads get "too many requests"."""
 
 PENDING_JOBS_MAX = 10_000
-"""Long reads (large ranges, hashes) that wait for their turn: seconds of work; more is "too many requests"."""
+"""Maximum queued long reads (large ranges, hashes): seconds of work. Further ones get "too many requests"."""
 
 JOBS_AT_ONCE = 8
-"""Long work that takes turns: each holds what it has found so far, and a short one still overtakes a long one."""
+"""Maximum interleaved long jobs. Each holds its partial result, and a short job can still overtake a long one."""
 
 LEASE_REVOKES_PER_SECOND = 1000
-"""Expired leases that the leader revokes: after a pause of all clients the storm of deletes leaves room for others."""
+"""Rate limit on revoking expired leases, so that a mass expiry does not starve other requests."""
 
 SNAPSHOT_CATCHUP_ENTRIES = 5000
-"""Applied entries kept in memory for members that lag: etcd's number; one that lags more is sent a snapshot."""
+"""Applied entries kept in memory for slow followers: etcd's value. A follower further behind gets a snapshot."""
 
 SNAPSHOT_SMALL_BYTES = 1_048_576
-"""A snapshot is due after ``--snapshot-count`` entries, and when the log grew by as much as the last snapshot is
-large, less this much: writing snapshots then costs at most about as much as writing the log, and small ones are never
-put off."""
+"""A snapshot is due after ``--snapshot-count`` entries, once the WAL has also grown by the last snapshot's size minus
+this amount. Snapshots then cost at most about as much as the WAL, and small ones are never postponed.
+"""
 
 SNAPSHOT_STATE_SHARE = 4
-"""The log also has to grow by this part of the state, however well the snapshot was compressed: making one takes time
-for every key. Without this, filling a store ten times as large would take much more than ten times as long."""
+"""The WAL must also grow by 1/N of the state's size, however well the snapshot compressed, because a snapshot costs
+time per key. Otherwise the time to fill a store would grow much faster than its size.
+"""
 
 INLINE_WRITE_SECONDS_MAX = 0.001
-"""The loop waits for the disk only while writes take less than this on average: requests must not wait for a slow
-disk."""
+"""WAL writes run on the event loop only while they average less than this, so a slow disk does not block requests."""
 
 INLINE_WRITE_BYTES_MAX = 64 * 1024
-"""Larger writes are compressed and written beside the loop."""
+"""Larger writes are compressed and written off the event loop."""
 
 INLINE_WRITE_WEIGHT = 1 / 16
-"""Weight of the newest write in that average: one slow one changes little, a disk that became slow shows at once."""
+"""Weight of the newest write in that moving average. One outlier matters little, but a slow disk shows quickly."""
 
 WORK_SLICE_SECONDS = 0.001
-"""Time that long work (compaction, large reads, hashes) takes of the loop before requests get their turn again."""
+"""Time slice for long work (compaction, large reads, hashes) before it yields to requests."""
 
 JSON_SLICE_BYTES = 16_384
-"""A message above this is parsed and written as JSON in slices of this size: some 200 small keys with their values."""
+"""Larger messages are converted to and from JSON in slices of this size: about 200 small key-value pairs."""
 
 JSON_WHOLE_BYTES_MAX = 131_072
 JSON_WHOLE_FIELDS_MAX = 16
-"""A message of a few large values is written at one go up to this size: keys take the time, and bytes hardly any."""
+"""A message with a few large values is encoded in one step up to this size. The cost is per key, not per byte."""
 
 JSON_SLICE_SECONDS_MIN = 0.0002
 JSON_SLICE_SECONDS_MAX = 0.002
-"""Time that the slices of one message take of the loop before others get their turn: the more, the busier it is."""
+"""Bounds of the time slice for converting one message. The busier the event loop, the longer the slice."""
 
 HTTP_WRITE_BYTES = 262_144
-"""Bytes of a large HTTP answer that are put together, encrypted and written at one go."""
+"""Chunk size for assembling, encrypting and writing a large HTTP response."""
 
 JSON_LIST_ITEMS_MAX = 10_000
-"""Elements of one list in a JSON request: far above every list the protocol allows, and some 10 ms of work."""
+"""Maximum list length in a JSON request: far above what the protocol allows, and about 10 ms of work."""
 
 WATCHERS_PER_STREAM_MAX = 100_000
-"""Watchers on one watch stream, about 400 bytes each: ten times what one client library was seen to hold; a client that
-creates them in a loop is refused before it costs more than some tens of megabytes."""
+"""Maximum watchers per stream, about 400 bytes each: ten times the most seen from a client library. A client that leaks
+watchers is stopped at tens of megabytes.
+"""
 
 HTTP_DRAIN_BYTES_MAX = 64 * 1024 * 1024
-"""A body too large is read to its end, and dropped, up to this size, since a client that is still sending does not read
-the refusal; beyond it the connection is closed."""
+"""An oversized body is read and discarded up to this size, because a client that is still sending does not read the
+error. Beyond this, the connection is closed.
+"""
 
 RAFT_MESSAGE_BYTES_MAX = 1024 * 1024
-"""Entry data of one append message: a slow link can still carry a heartbeat within an election timeout behind it."""
+"""Maximum entry data per append message. A heartbeat queued behind it on a slow link still beats the election timeout.
+"""
 
 RAFT_INFLIGHT_MESSAGES_MAX = 512
 RAFT_INFLIGHT_BYTES_MAX = 64 * 1024 * 1024
-"""Appends sent to one follower and not yet answered: enough to fill a long link with small messages, and a stop for
-large ones long before memory runs out."""
+"""Maximum unacknowledged appends per follower. Enough to fill a high-latency link with small messages, while bounding
+memory for large ones.
+"""
 
 RAFT_COMMITTED_ENTRIES_MAX = 4096
 RAFT_COMMITTED_BYTES_MAX = 8 * 1024 * 1024
-"""Committed entries handed out at once: what can be applied without holding the loop for longer than 50 ms."""
+"""Maximum committed entries per batch: as much as can be applied in 50 ms."""
 
 RAFT_UNCOMMITTED_BYTES_MAX = 256 * 1024 * 1024
-"""Proposed and not yet committed: without a bound a leader cut off from its quorum collects proposals until it dies."""
+"""Maximum size of uncommitted proposals. Without it, a leader that has lost quorum would run out of memory."""
 
 STATE_RETRY_TICKS = 10
-"""When a member did not take the state that it was sent, it is sent another one after so long."""
+"""Delay before resending a snapshot that a member did not accept."""
 
 RAFT_KEPT_BYTES_MAX = 256 * 1024 * 1024
-"""Data of applied entries that stay in memory for members that lag, however few entries that are: with the largest
-values --snapshot-catchup-entries alone would be gigabytes. Also at most the quota, and 1/16 of the memory budget."""
+"""Maximum size of the applied entries kept for slow followers. With large values, --snapshot-catchup-entries alone
+would allow gigabytes. Also capped at the quota and at 1/16 of the memory budget.
+"""
 
 RAFT_CATCHUP_BYTES_MAX = 512 * 1024 * 1024
-"""Memory for entries that a member lacks which is being sent the state: enough for a minute of heavy writing. One that
-takes longer starts over with a newer state. Also at most 8 times the quota, and 1/8 of the memory budget."""
+"""Memory for entries retained while a follower receives a snapshot: a minute of heavy writes. A slower follower
+restarts with a newer snapshot. Also capped at 8 times the quota and at 1/8 of the memory budget.
+"""
 
 RAFT_PENDING_READS_MAX = 4096
-"""Read requests of all members that wait for the leader to confirm its leadership; a member batches its clients' reads
-into one request, so this is far more than members times retries."""
+"""Maximum read index requests waiting at the leader. Each member batches its clients' reads into one request, so this
+far exceeds members times retries.
+"""
 
 PEER_FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""Largest frame between members: an entry of the largest configurable request, or a chunk of a snapshot, with room."""
+"""Maximum peer frame size: the largest configurable entry or a snapshot chunk, with headroom."""
 
 PEER_ENCODED_KEPT_BYTES_MAX = 4 * 1024 * 1024
-"""Encoded entries remembered for the next follower: above the size of nearly all messages (1 MiB)."""
+"""Size of the cache of encoded entries shared between followers. Nearly all messages (1 MiB) fit."""
 
 PEER_QUEUED_BYTES_MAX = RAFT_INFLIGHT_BYTES_MAX + 64 * 1024 * 1024
-"""Bytes that wait for one member to read: all that Raft may have in flight, and as much for requests passed on. More is
-dropped, and Raft told so."""
+"""Maximum bytes queued for one peer: Raft's in-flight limit, plus as much for forwarded requests. Excess messages are
+dropped and reported to Raft.
+"""
 
 PEER_BUFFER_BYTES_MAX = PEER_FRAME_BYTES_MAX + 1024 * 1024
-"""What a connection that carries a snapshot may hold: one frame and the beginning of the next."""
+"""Buffer limit of a snapshot connection: one frame and the start of the next."""
 
 PEER_CONNECTIONS_MAX = 1000
-"""Requests under way on the peer port, whoever makes them: two for each member, and tools that look."""
+"""Maximum concurrent requests on the peer port: two per member, plus monitoring tools."""
 
 PEER_PAGE_BYTES_MAX = 1024 * 1024
-"""A page of the peer port: the list of a thousand members."""
+"""Maximum HTTP response size on the peer port: enough to list a thousand members."""
 
 PEER_STRANGERS_MAX = 8
-"""Members connected to that the membership does not name yet: more are never added at once."""
+"""Maximum connected peers that are not in the membership yet. No more are ever added at once."""
 
 PEER_REFUSALS_NOTED = 1000
-"""Refusals remembered so that each is logged once."""
+"""Number of rejections remembered, so that each is logged only once."""
 
 WALL_CLOCK_SECONDS_MIN, WALL_CLOCK_SECONDS_MAX = 1_735_689_600, 7_258_118_400
 """The years 2025 and 2200. A clock outside them is not set, so bootstrapping and restoring wait for it."""
 
 RESTORE_BUMP_REVISIONS = 1_000_000_000
-"""What a restore adds to a revision that is ahead of the clock: more than was written since any useful backup."""
+"""Revision bump on restore if the revision is ahead of the clock: more than was written since any useful backup."""
 
 RESTORE_RETRY_SECONDS = 0.5
 """How often a restored member checks whether its clock has been set."""
 
 JOIN_TOKEN_FOUNDING_SECONDS = 86_400
-"""How long a new token may found a cluster. Afterwards the loss of all disks is told, and no empty cluster begins."""
+"""How long a new token can bootstrap a cluster. After that, losing all disks is an error, not a new empty cluster."""
 
 JOIN_CONNECT_SECONDS = 2.0
-"""How long a machine that looks for its cluster waits for a connection, and again for its answer, in each round."""
+"""Connect timeout, and also response timeout, for each round of cluster discovery."""
 
 JOIN_REQUEST_SECONDS = 30.0
-"""How long a request to join, or a command about tokens and certificates, may take: several writes and an election."""
+"""Timeout of a join request or a token or certificate command. Allows for several writes and an election."""
 
 JOIN_PAUSE_SECONDS_MIN, JOIN_PAUSE_SECONDS_MAX = 0.03, 1.0
-"""The pause between those rounds, which grows while nothing changes."""
+"""Backoff between discovery rounds. It grows while nothing changes."""
 
 JOIN_CONNECTIONS_MAX = 100
-"""Connections of joining machines that are served at a time; more are closed, and their machines ask again."""
+"""Maximum concurrent join connections. Excess connections are closed, and their machines retry."""
 
 JOIN_UPKEEP_SECONDS = 0.5
-"""How often a member looks whether its certificates, revocation lists and keys are current."""
+"""How often a member checks that its certificates, revocation lists and keys are current."""
 
 JOIN_CLONE_CHECK_SECONDS = 10.0
-"""How often the only member of a cluster looks for a clone of itself."""
+"""How often the sole member of a cluster checks for a clone of itself."""
 
 JOIN_RENEWAL_PAUSE_SECONDS = 3600.0
-"""The pause after a renewal that did not help, since clocks differ: the cluster lists each certificate for good."""
+"""Backoff after a renewal that failed to help because of clock skew. Every issued certificate is recorded forever."""
 
 PEER_DIAL_SECONDS = 5.0
-"""From dialling a member to its answer: five round trips of a bad link."""
+"""Timeout from dialling a peer to its response: five round trips on a bad link."""
 
 PEER_DIAL_HURRIED_SECONDS = 0.2
-"""What is left to a dial once the other member has shown itself: a few round trips, if it is on its way there."""
+"""Remaining timeout of a pending dial once the peer is known to be up: a few round trips."""
 
 PEER_REDIAL_SECONDS_MIN, PEER_REDIAL_SECONDS_MAX = 0.05, 1.0
-"""Pause between two attempts to reach a member, doubled each time: one that comes back is found within an election
-timeout, and by its own dialling at once."""
+"""Exponential backoff between dials. A recovered peer is reached within an election timeout, or immediately when it
+dials in.
+"""
 
 PEER_REFUSED_SECONDS = 5.0
-"""Pause after a member refused the connection: only an operator can change that."""
+"""Backoff after a peer rejects the connection. Only an operator can fix the cause."""
 
 PEER_PING_SECONDS = 1.0
 PEER_PINGS_LOST_MAX = 5
-"""A connection is given up when so many pings in a row were not answered: a broken path that nobody closed must not
-swallow messages for the minutes that TCP takes, a member that stands still for a moment may keep its connections."""
+"""A connection is closed after this many consecutive unanswered pings. A dead path must not swallow messages for the
+minutes that TCP takes, but a briefly stalled peer may keep its connections.
+"""
 
 FOUNDING_SECONDS_MAX = 1.0
-"""How long a member of a new cluster looks for others that run already: they answer at once, or are not there yet."""
+"""How long a member of a new cluster probes for running peers. They either respond promptly or are not up yet."""
 
 JOINING_SECONDS_MAX = 10.0
-"""How long a member that joins looks for the running cluster, which it cannot do without."""
+"""How long a joining member tries to reach the existing cluster before it fails."""
 
 WAITING_NEWS_SECONDS = 5.0
-"""How often a member that starts says that it still waits for the others: longer than an election takes."""
+"""How often a starting member logs that it is waiting for its peers. Longer than an election."""
 
 CORRUPTION_ATTEMPTS_MAX = 5
 CORRUPTION_RETRY_SECONDS = 1.0
-"""Members that differ are compared again so often while others that could tell who is right do not answer."""
+"""Retries of a hash comparison after a mismatch, while the members that could break the tie are unreachable."""
 
 JOINING_LAG_SECONDS = 2.0
-"""How long a running member may take to hear that another one was added."""
+"""How long a running member may take to learn that another member was added."""
 
 DEVELOPMENT_STOP_SECONDS = 10.0
 """How long the members of ``kvserver cluster`` may take to stop before they are killed."""
 
 STUCK_ELECTION_TIMEOUTS = 3
-"""A leader hands over when one write of its log takes longer than so many election timeouts: more than a busy disk
-takes, and less than clients wait."""
+"""A leader transfers leadership when a WAL write exceeds this many election timeouts: longer than a busy disk takes,
+but shorter than client timeouts.
+"""
 
 REMOVED_ELECTION_TIMEOUTS = 5
-"""A removed member ends when another one says so, or after so many election timeouts: time for those that missed the
-news to ask it for its vote, which tells them."""
+"""A removed member exits when a peer confirms the removal, or after this many election timeouts. That gives peers that
+missed the change time to request its vote and learn of it.
+"""
 
 ASKED_LATELY_TICKS = 2
-"""A member that passed on a client's request within so many ticks is told of commits at once."""
+"""A member that forwarded a request within this many ticks is notified of commits immediately."""
 
 PEER_NEWS_SECONDS = 0.002
-"""How long news of a commit may wait for entries to go along with: a client that writes one thing after the other has
-sent its next request by then."""
+"""How long a commit notification may wait to piggyback on entries. A sequential writer sends its next request within
+this time.
+"""
 
 PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
-"""Longest time that a snapshot on its way may stand still: the receiver syncs what it has got from time to time."""
+"""Maximum stall of a snapshot transfer. The receiver pauses periodically to sync."""
 
 SHUTDOWN_GRACE_SECONDS = 2.0
-"""How long running calls may go on after a stop was asked for; streams never end by themselves."""
+"""Grace period for in-flight calls at shutdown. Streams never finish on their own."""
 
 SHUTDOWN_LINGER_SECONDS = 0.5
-"""How long a server that stops keeps a connection on which nothing is under way. A request may be on its way, or the
-last answer unread: closing would lose either, and the client could not know whether its write was made."""
+"""How long an idle connection stays open at shutdown. A request may be in transit or the last response unread; closing
+would lose it and leave the client unsure whether its write committed.
+"""
 
 SHUTDOWN_POLL_SECONDS = 0.01
-"""How often a server that stops looks whether its clients have left."""
+"""How often a stopping server checks whether its clients have disconnected."""
 
 GC_YOUNG_OBJECTS = 50_000
-"""Container objects made before the collector looks at the young ones: a batch of requests makes thousands and frees
-them by reference counting."""
+"""Generation 0 threshold of the garbage collector. A batch of requests allocates thousands of containers and frees them
+by reference counting.
+"""
 
 GC_YOUNG_OBJECTS_AT_START = 1_000_000
-"""The same while the program and its data are loaded: nothing of that is garbage."""
+"""The generation 0 threshold during startup, when nothing being loaded is garbage."""
 
 MVCC_SLICE_RECORDS = 256
-"""Records that one slice of long work in the store reads (large ranges, sorting, restoring): up to a millisecond."""
+"""Records read per slice of long store work (large ranges, sorting, restoring): up to 1 ms."""
 
 ANSWER_PART_BYTES = 512 * 1024
-"""A larger answer is not copied to one piece: it goes to its connection in parts of about this size."""
+"""Larger responses are sent in parts of about this size instead of being copied into one buffer."""
 
 MVCC_COMPACTION_SLICE_RECORDS = 128
-"""Records that one slice of compaction looks at: about a millisecond."""
+"""Records scanned per compaction slice: about 1 ms."""
 
 MVCC_HASH_SLICE_RECORDS = 256
 """Records that one slice of hash_kv reads: 3 to 6 ms."""
 
 MVCC_SNAPSHOT_BLOCK_BYTES = 256 * 1024
-"""Record bytes of one chunk of a snapshot, and so of one step of taking it: 1 to 2 ms."""
+"""Record bytes per snapshot chunk, and thus per step of taking a snapshot: 1 to 2 ms."""
 
 WATCH_STEP_COST = 300
-"""What one step of announcing or of catching up may cost, in the units of ``mvcc.events.Budget``: about a third of a
-millisecond."""
+"""Budget for one step of notifying or syncing watchers, in units of ``mvcc.events.Budget``: about 0.3 ms."""
 
 WATCH_FLUSH_MATCHES_MAX = 1000
-"""Changes, and pairs of a change and a group that watches it, of one flush; the next announces later revisions."""
+"""Maximum changes plus (change, watcher group) matches per flush. Later revisions wait for the next flush."""
 
 WATCH_SYNC_MATCHES = 10_000
-"""Records, and pairs of a record and a group that watches it, that watchers catch up with together before others have
-their turn; each counts once more for every KiB of the record."""
+"""Maximum records plus (record, watcher group) matches in one catch-up batch before other watchers get a turn. Each
+counts once more per KiB of the record.
+"""
 
 WATCH_RESPONSE_BYTES_MAX = 512 * 1024
-"""Events of one answer to a watcher, if they are of several revisions: to join them does not hold the loop, and gRPC
-clients accept 4 MiB unless told otherwise. A revision is split only for watchers that ask for fragments."""
+"""Maximum size of a watch response that spans several revisions. It keeps assembly fast and stays below gRPC's default
+4 MiB limit. A single revision is split only for watchers that request fragments.
+"""
 
 WATCH_SYNC_WATCHERS = 2048
-"""Unsynced watchers that catch up together: the log is read once for all of them."""
+"""Number of unsynced watchers that catch up in one batch, sharing a single read of the history."""
 
 WATCH_REMEMBERED_KEYS = 4096
-"""Keys whose watched ranges are remembered, so that a hot key is looked up once."""
+"""Size of the cache from keys to their watched ranges, so that a hot key is looked up once."""
 
 LEASE_LIST_SLICE = 500
 """Leases that are sorted or listed in one step: half a millisecond."""
@@ -572,105 +602,109 @@ shorter. Only a lease that is not renewed under the next leader either can be ch
 LEASE_CHECKPOINT_FIRST_SHARE = 0.4
 LEASE_CHECKPOINT_NEXT_SHARE = 0.1
 LEASE_CHECKPOINT_SECONDS = 300.0
-"""A lease is checkpointed when this share of its TTL has passed without renewal, then for each further share of what
-is left, and at least this often (etcd's interval). Clients renew after a third of the TTL."""
+"""A lease is checkpointed once the first share of its TTL has passed without renewal, then after each further share of
+the remainder, and at least at etcd's interval. Clients renew after a third of the TTL.
+"""
 
 LEASE_CHECKPOINTS_AT_SHUTDOWN_MAX = 50_000
 """Leases that a stopping leader checkpoints, the oldest first: 50 ms of work. The others keep their last checkpoint."""
 
 LEASE_RENEWALS_CACHED = 16_384
-"""Leases whose renewals are remembered as bytes: a few hundred bytes each. With more of them in use each is encoded."""
+"""Number of leases whose encoded renewals are cached, a few hundred bytes each. Beyond that, each is re-encoded."""
 
 LEASE_TTL_MAX_SECONDS = 9_000_000_000
-"""Longest lease, as the protocol has it."""
+"""Maximum lease TTL, as defined by the protocol."""
 
 RAFT_LOG_SLACK_ENTRIES = 256
 RAFT_LOG_SLACK_BYTES = 256 * 1024
-"""Applied entries that may stay in memory beyond those wanted, so that they are dropped in batches."""
+"""Extra applied entries that may stay in memory, so that the log is trimmed in batches."""
 
 THREAD_SWITCH_SECONDS = 0.00005
-"""How long a running thread may keep the interpreter while another waits for it; Python's default is 100 times that."""
+"""The interpreter's thread switch interval. Python's default is 100 times longer."""
 
 AWAKE_SECONDS = 0.00006
-"""How long the loop looks for the next request of a quick client before it sleeps: such a client needs 10 to 40 us."""
+"""How long the event loop busy-polls for a fast client's next request before sleeping. It takes 10 to 40 us."""
 
 AWAKE_GAP_SECONDS = 0.0002
-"""A client that sends its next request this soon after an answer counts as quick, the waking of the loop included."""
+"""A client counts as fast if its next request follows a response within this time, including the loop's wakeup."""
 
 AWAKE_CREDIT_MAX = 8
-"""Quick requests after which the loop also stays awake once or twice in vain."""
+"""Maximum credit from fast requests, which pays for one or two unsuccessful busy polls."""
 
 LEARNERS_MAX = 1
-"""Learners at a time, as in etcd: each costs the leader as much as a voter, and adds nothing until it is promoted."""
+"""Maximum learners, as in etcd. Each costs the leader as much as a voter and adds nothing until promoted."""
 
 LEARNER_READY_FRACTION = 0.9
-"""How much of the leader's log a learner needs to be promoted: one that lags would slow down or stop the quorum."""
+"""Fraction of the leader's log that a learner needs for promotion. A lagging voter would slow or stall the quorum."""
 
 HEALING_LOOK_SECONDS = 0.25
-"""How often the leader of a self-healing cluster looks at its members."""
+"""How often the leader of a self-healing cluster checks its members."""
 
 HEALING_LAPSE_SECONDS = 2.0
-"""A member counts as silent, or as lagging, after this long; after an election timeout if that is longer."""
+"""A member counts as silent or lagging after this long, or after an election timeout if that is longer."""
 
 HEALING_NAMESAKE_SECONDS = 10.0
 """How long a member must have been silent before an empty machine with its name or address is admitted."""
 
 HEALING_WELL_SECONDS = 10.0
-"""How long a spare must have kept up before it may vote: one that fails again and again is no replacement."""
+"""How long a spare must keep up before it can be promoted. A flapping spare is not a useful replacement."""
 
 HEALING_FORGET_SECONDS = 300.0
-"""A silent spare stays at least this long, however short ``--replace-after`` is: it may be starting."""
+"""Minimum time before a silent spare is removed, regardless of ``--replace-after``. It may still be starting."""
 
 HEALING_WINDOW_SECONDS = 3600.0
-"""Within this time spares replace at most a minority of the voters: more points to the network, not to machines."""
+"""At most a minority of the voters is replaced within this window. More suggests a network problem."""
 
 HEALING_LOSS_SECONDS = 10.0
-"""How long a member is without a leader before it says that the majority is lost."""
+"""How long a member is leaderless before it reports the loss of quorum."""
 
 HEALING_VOTERS_MAX = 9
-"""The most voters that a resize takes: every write waits for a majority of them."""
+"""Maximum number of voters that a resize accepts. Every write waits for a majority of them."""
 
 HEALING_SPARES_MAX = 8
-"""Spares at a time: the leader sends every write to each."""
+"""Maximum number of spares. The leader replicates every write to each of them."""
 
 USERS_WAIT_SECONDS = 3.0
-"""How long a change of users waits for the members to agree on their version, which takes less than a second after a
-cluster was founded. Shorter than the 5 s that clients wait, so that they learn the reason."""
+"""How long a user change waits for the members to agree on a version, which takes under a second after bootstrap.
+Shorter than the 5 s client timeout, so that clients see the reason.
+"""
 
 TOKENS_MAX = 100_000
-"""Tokens of users that are kept, some 200 bytes each; beyond that those go first that were used least lately."""
+"""Maximum stored auth tokens, about 200 bytes each. The least recently used are evicted first."""
 
 TOKENS_A_ENTRY_MAX = 4096
-"""Tokens whose use one entry of the log tells: 150 KB, which one append takes."""
+"""Maximum tokens whose use is recorded in one log entry: 150 KB, which fits one append."""
 
 CALLERS_KNOWN_MAX = 20_000
-"""Tokens whose user need not be looked for at every call; beyond that all are looked for again once."""
+"""Size of the token-to-user cache. It is cleared when full."""
 
 PASSWORDS_WAITING_MAX = 1000
-"""Passwords that wait to be hashed or compared, by two threads that do some 25 a second: a login that would wait longer
-than clients do is refused."""
+"""Maximum passwords queued for hashing or comparison. Two threads handle about 25 per second, so a login that would
+outlast the client's timeout is rejected.
+"""
 
 PASSWORDS_WRONG_FREE = 5
-"""Wrong passwords in a row that cost a client nothing: people mistype."""
+"""Consecutive wrong passwords allowed without backoff, to tolerate typos."""
 
 PASSWORD_PAUSE_MAX_SECONDS = 5.0
-"""The longest pause between two guesses of a client at a user's password: some 17,000 a day."""
+"""Maximum backoff between a client's attempts at one user's password: about 17,000 attempts per day."""
 
 PASSWORD_GUESSERS_MAX = 10_000
-"""Clients and users whose wrong passwords are counted; the oldest are forgotten first."""
+"""Maximum client and user pairs whose failed logins are tracked. The oldest are evicted first."""
 
 PASSWORDS_KNOWN_MAX = 1000
-"""Users whose password is known to be right without comparing it again."""
+"""Size of the cache of verified passwords."""
 
 SLOW_REQUEST_SECONDS = 0.3
 """A request that takes longer is logged: etcd's default."""
 
 SIGHTINGS_MAX = 240_000
-"""Seconds with writes whose revision a member remembers, in 5 MB; then the oldest quarter is thinned to one per hour,
-and two days stay exact."""
+"""Maximum entries in the revision time index, one per second with writes (5 MB). When it is full, the oldest quarter is
+thinned to one per hour, and two days stay exact.
+"""
 
 SIGHTING_SECONDS_MAX = 0.5
-"""A revision that the leader took longer to confirm is not noted with a time: it may no longer be the newest."""
+"""A revision gets no timestamp if the leader took longer than this to confirm it, since it may be stale."""
 
 LOCATED_REVISIONS_MAX = 1000
-"""Revisions whose times one call may ask for."""
+"""Maximum revisions whose times one call can request."""

@@ -1,11 +1,11 @@
-"""The node's metrics under the names of etcd's, so that dashboards made for etcd work.
+"""Prometheus metrics, under etcd's names so that etcd dashboards work.
 
-Nothing is updated while requests run: the parts keep plain counters of their own, and a scrape asks *sources*,
-functions that return a mapping from metric name to value, for what the counters are. A value is a number or a
-:class:`Histogram`, or a mapping from label values to such. The table below says of each name its type, its labels and
-its help; a name that no source answers is not exported.
+The registry is not updated on the request path. Components keep plain counters, and a scrape collects them from
+*sources*: functions that map metric names to values. A value is a number, a :class:`Histogram`, or a mapping from label
+values to either. The table below defines each metric's type, labels and help. Metrics that no source provides are not
+exported.
 
-Not here: what is counted, and where.
+The counting itself belongs in the components, not here.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 DISK_SECONDS = tuple(0.001 * 2**power for power in range(14))
-"""Bounds of the histograms of disk operations, 1 ms to 8 s: etcd's."""
+"""etcd's histogram buckets for disk operations, 1 ms to 8 s."""
 
 APPLY_SECONDS = tuple(0.0001 * 2**power for power in range(20))
-"""Bounds of the times of applying and of ranges, 0.1 ms to 52 s: etcd's."""
+"""etcd's histogram buckets for apply and range latency, 0.1 ms to 52 s."""
 
 TRANSFER_SECONDS = tuple(0.1 * 2**power for power in range(10))
-"""Bounds of the times of receiving a snapshot, 0.1 s to 51 s: etcd's."""
+"""etcd's histogram buckets for receiving a snapshot, 0.1 s to 51 s."""
 
 
 class Histogram:
-    """Counts of observations below each bound; plain enough to be updated on warm paths.
+    """A minimal histogram, cheap enough to update on busy code paths.
 
     >>> histogram = Histogram((0.1, 1.0))
     >>> for value in (0.05, 0.1, 0.7, 3.0):
@@ -57,7 +57,7 @@ class Histogram:
         self.total += value
 
     def take(self, values: list[float]) -> None:
-        """Count many observations, at a fraction of the cost of each by itself; empties the list."""
+        """Count a batch of observations and clear the list. Much cheaper than observing each one."""
         values.sort()
         counted = 0
         for number, bound in enumerate((*self.bounds, float("inf"))):
@@ -68,7 +68,7 @@ class Histogram:
         values.clear()
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Return the cumulated counts by upper bound."""
+        """Return the cumulative count for each upper bound."""
         cumulated, answer = 0, []
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
             cumulated += count
@@ -81,7 +81,7 @@ Source = Callable[[], Mapping[str, Value]]
 
 
 class Definition(NamedTuple):
-    """What is known of a metric before it has a value."""
+    """The type, help text and label names of a metric."""
 
     kind: str
     help: str
@@ -120,13 +120,13 @@ etcd_server_health_failures counter The total number of failed health checks
 etcd_server_healthcheck{type,name} gauge The result of each kind of healthcheck.
 etcd_server_healthchecks_total{type,name,status} counter The total number of each kind of healthcheck.
 etcd_disk_wal_fsync_duration_seconds histogram The latency distributions of fsync called by WAL.
-etcd_disk_backend_commit_duration_seconds histogram The latency distributions of commits: the log is the backend, so these are the same as of its fsync.
+etcd_disk_backend_commit_duration_seconds histogram The latency distributions of commits: the WAL is the backend, so this equals the WAL fsync latency.
 etcd_server_apply_duration_seconds{version,op,success} histogram The latency distributions of applying committed entries; those committed together count once.
-etcd_server_request_duration_seconds{type,success} histogram Time from the handler of a request to its answer.
-etcd_server_range_duration_seconds{success} histogram Time that Range requests take in the store, without the wait for the leader.
-etcd_disk_wal_write_duration_seconds histogram Time of writes of the log: each is durable when it ends, so these are the same as of its fsync.
+etcd_server_request_duration_seconds{type,success} histogram Latency of request handlers.
+etcd_server_range_duration_seconds{success} histogram Latency of Range requests in the store, excluding the wait for the leader.
+etcd_disk_wal_write_duration_seconds histogram Latency of WAL writes. Writes are synchronous, so this equals the WAL fsync latency.
 etcd_snap_fsync_duration_seconds histogram Time to make a snapshot of this member durable.
-etcd_snap_db_fsync_duration_seconds histogram Time to make a snapshot durable that came from the leader.
+etcd_snap_db_fsync_duration_seconds histogram Time to make a snapshot received from the leader durable.
 etcd_snap_db_save_total_duration_seconds histogram Time to receive and save a snapshot from the leader.
 etcd_server_client_requests_total{type,client_api_version} counter The total number of client requests per client version.
 etcd_network_known_peers{Local,Remote} gauge The current number of known peers.
@@ -165,7 +165,7 @@ grpc_server_msg_received_total{grpc_type,grpc_service,grpc_method} counter Total
 grpc_server_msg_sent_total{grpc_type,grpc_service,grpc_method} counter Total number of gRPC stream messages sent by the server.
 os_fd_limit gauge The file descriptor limit.
 os_fd_used gauge The number of used file descriptors.
-kvserver_info{version,python_version} gauge 1 for the labels of this kvserver.
+kvserver_info{version,python_version} gauge Always 1, labelled with the kvserver and Python versions.
 kvserver_client_connections{protocol} gauge Open client connections by protocol.
 kvserver_refused_connections_total counter Connections closed because they spoke neither gRPC nor HTTP.
 kvserver_http_requests_total counter HTTP requests read, gateway and pages.
@@ -176,20 +176,20 @@ kvserver_wal_batch_entries histogram Entries written with one fsync.
 kvserver_alarm_active{alarm} gauge 1 while an alarm is raised: NOSPACE or CORRUPT.
 kvserver_space_policy{policy} gauge 1 for the value of --space-policy.
 kvserver_space_usage_ratio gauge Share of the quota or of the memory budget that is used, whichever is higher.
-kvserver_space_live_ratio gauge The same without the history that is compacted when space is short.
+kvserver_space_live_ratio gauge Usage ratio excluding the history that can be compacted to free space.
 kvserver_space_rejections_total counter Writes that this member rejected for lack of space.
 kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
 kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest member; 0 if there is no limit.
 kvserver_store_memory_bytes gauge Estimated memory of keys, history and leases.
 kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
-kvserver_cluster_size gauge How many voters a self-healing cluster should have.
-kvserver_cluster_voters gauge How many voters it has.
-kvserver_cluster_spares gauge How many spares it has.
-kvserver_cluster_waiting gauge How many things it waits for; kvctl member list names them.
-kvserver_cluster_silent_seconds{member} gauge For how long the leader has missed a member.
-kvserver_cluster_decisions_total{decision} counter What this member decided as leader: admit, refuse, move, replace, promote, forget, resize, shrink, handover.
-kvserver_backup_last_success_timestamp_seconds gauge When the last good backup was begun; 0 if there is none.
+kvserver_cluster_size gauge Target number of voters in a self-healing cluster.
+kvserver_cluster_voters gauge Current number of voters.
+kvserver_cluster_spares gauge Current number of spares.
+kvserver_cluster_waiting gauge Number of conditions that the cluster is waiting for; kvctl member list shows them.
+kvserver_cluster_silent_seconds{member} gauge Seconds since the leader last heard from a member.
+kvserver_cluster_decisions_total{decision} counter Decisions made by this member as leader: admit, refuse, move, replace, promote, forget, resize, shrink, handover.
+kvserver_backup_last_success_timestamp_seconds gauge Start time of the last successful backup; 0 if there is none.
 kvserver_backup_size_bytes gauge Size of the last good backup.
 kvserver_backup_duration_seconds gauge How long the last good backup took.
 kvserver_backups_total{result} counter Scheduled backups by result, ok or failed.
@@ -197,9 +197,9 @@ kvserver_backups_total{result} counter Scheduled backups by result, ok or failed
 
 
 class Metrics:
-    """The registry of one server.
+    """The metrics registry of one server.
 
-    Several servers of one process have one each; the process's own numbers appear in all of them.
+    Each server in a process has its own registry. Process-level metrics appear in all of them.
     """
 
     def __init__(self) -> None:
@@ -208,13 +208,13 @@ class Metrics:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether :meth:`render` can do without :meth:`load`."""
+        """Whether :meth:`load` has run."""
         return self._process is not None
 
     def load(self) -> None:
-        """Load the library that tells of this process: not before the first scrape, so that the node starts sooner.
+        """Import the process collectors. This is deferred until the first scrape to speed up startup.
 
-        Takes some tens of milliseconds; may be called on any thread.
+        Takes tens of milliseconds and may be called from any thread.
         """
         from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
 
@@ -224,11 +224,11 @@ class Metrics:
         self._process = registry
 
     def add_source(self, source: Source) -> None:
-        """Ask ``source`` at each scrape; of two sources that have a name the later one counts."""
+        """Add a source to call on each scrape. If two sources provide the same name, the later one wins."""
         self._sources.append(source)
 
     def render(self) -> bytes:
-        """Return the text of a scrape: whole numbers without a fraction, as Go writes them."""
+        """Return the metrics in Prometheus text format. Integers have no fractional part, as in Go."""
         if self._process is None:
             self.load()
         assert self._process is not None
@@ -280,7 +280,7 @@ def _line(name: str, labels: str, value: float) -> str:
     return f"{name}{labels} {int(value) if float(value).is_integer() else float(value)!r}"
 
 
-@lru_cache(maxsize=10_000)  # hundreds of samples have labels, and these hardly change
+@lru_cache(maxsize=10_000)  # hundreds of samples have labels, which rarely change
 def _labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
     """Return a sample's labels in Go's order: by name, a bucket's bound last.
 

@@ -1,10 +1,10 @@
-"""A node in this process: from a configuration to a listening server, and back.
+"""Run a node inside the current process.
 
     async with Server(Config(listen_client_urls=("http://127.0.0.1:0",), data_dir=path)) as server:
         print(server.client_url)
 
-Several servers may live in one process, each with its own data directory. This is the one place that puts the parts
-together; what they do stands in their own modules.
+A process can run several servers, each with its own data directory. This module only wires the components together;
+their logic lives in their own modules.
 """
 
 from __future__ import annotations
@@ -60,14 +60,14 @@ log = logging.getLogger(__name__)
 
 
 class Server:
-    """One member, listening. Use it as an async context manager, or call :meth:`start` and :meth:`stop`.
+    """A kvserver member. Use it as an async context manager, or call :meth:`start` and :meth:`stop`.
 
     Args:
-        config: what to serve, and where.
-        fs: the file system; the machine's own unless a test brings another.
-        clock: monotonic time.
-        rng: randomness for election timeouts and lease ids.
-        crash_points: where a test wants the process to die.
+        config: The node configuration.
+        fs: The file system. Defaults to the real one; tests can substitute their own.
+        clock: The monotonic clock.
+        rng: The random number generator for election timeouts and lease IDs.
+        crash_points: Points at which tests make the process crash.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class Server:
     ) -> None:
         self._given = config
         self.config = config
-        """What it runs with; ``--join`` fills in name, URLs and certificates at the start."""
+        """The effective configuration. With ``--join``, the name, URLs and certificates are filled in at startup."""
         self._attendant: Attendant | None = None
         self._rejoining: asyncio.Task[None] | None = None
         self._is_serving = False
@@ -101,13 +101,13 @@ class Server:
         self._closed: asyncio.Future[None] | None = None
         self._service: NodeService | None = None
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Open the data directory, take the ports, and return when it serves: a cluster has a leader then.
+        """Open the data directory, bind the ports, and return once the cluster has a leader and the node is serving.
 
         Raises:
-            StartupError: a port, the data directory or the configuration cannot be used; says which and why.
+            StartupError: A port, the data directory or the configuration is unusable.
         """
         loop = asyncio.get_running_loop()
         if sys.platform == "win32" and isinstance(loop, asyncio.ProactorEventLoop):
@@ -123,7 +123,7 @@ class Server:
             raise
 
     async def _start(self, *, was_removed: bool) -> None:
-        """Start the member; with ``--join`` a new one whenever it turns out to be removed or fenced."""
+        """Start the member. With ``--join``, start over as a new member if it was removed or fenced."""
         while True:
             try:
                 return await self._start_member(was_removed=was_removed)
@@ -144,7 +144,7 @@ class Server:
                 self.config, identity = await self._load_attendant().find_place(was_removed=was_removed)
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
-            await expiries.poll()  # first: with an expired certificate a member never finds the others
+            await expiries.poll()  # check first: with an expired certificate, a member cannot reach its peers
             self._watching = start_background_task(expiries.run(), "watches the ends of its certificates")
             config = await self._take_place(credentials, identity)
             network = self._network
@@ -262,12 +262,12 @@ class Server:
         log.info("ready to serve client requests")
 
     async def _take_place(self, credentials: Credentials, identity: bootstrap.Identity | None) -> Config:
-        """Find out who this member is, take its peer ports and open its data directory.
+        """Determine this member's identity, bind its peer ports and open its data directory.
 
-        The others are asked before anything listens here, or members that begin together would wait for each other.
+        Peers are queried before listening. Otherwise, members that start together would wait for each other.
 
         Returns:
-            The configuration with the real peer ports.
+            The configuration with the bound peer ports.
         """
         config = self.config
         view = None if identity else await self._ask_others(config, credentials)
@@ -285,7 +285,7 @@ class Server:
         return config
 
     async def _ask_others(self, config: Config, credentials: Credentials) -> ClusterView | None:
-        """Ask the other members for the cluster, unless this one knows it."""
+        """Fetch the cluster's membership from the peers, unless this member already knows it."""
         urls = whom_to_ask(config, self._fs)
         if config.initial_cluster_state == "new":
             return await fetch_view(urls, limits.FOUNDING_SECONDS_MAX, credentials)
@@ -297,7 +297,7 @@ class Server:
             await asyncio.sleep(config.heartbeat_interval / 1000)
 
     async def stop(self) -> None:
-        """Stop serving, end what runs, close the log; safe to call twice."""
+        """Stop serving, cancel background tasks and close the WAL. Idempotent."""
         self._is_serving = False
         rejoining, self._rejoining = self._rejoining, None
         try:
@@ -318,7 +318,7 @@ class Server:
         network, self._network = self._network, None
         runner, self._runner = self._runner, None
         assembly, self._assembly = self._assembly, None
-        async with AsyncExitStack() as stack:  # all of it, whatever fails
+        async with AsyncExitStack() as stack:  # run every step, even if one fails
             if attendant is not None:
                 stack.callback(attendant.close)
             if assembly is not None:
@@ -338,16 +338,16 @@ class Server:
                 task.cancel()
             if attendant is not None:
                 await attendant.stop()
-            if web is not None:  # first, so that no client is refused what it could have asked of another member
+            if web is not None:  # drain clients first, so that they move to another member instead of getting errors
                 await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
                 await runner.drain(limits.SHUTDOWN_GRACE_SECONDS)
 
     async def wait_closed(self) -> None:
-        """Wait until the server was stopped.
+        """Wait until the server has stopped.
 
         Raises:
-            StartupError: it had to stop by itself; the disk failed, for example.
+            StartupError: The server stopped because of a fatal error, such as a disk failure.
         """
         if self._closed is None:
             raise RuntimeError("the server was not started")
@@ -362,11 +362,11 @@ class Server:
     ) -> None:
         await self.stop()
 
-    # -- what it is -----------------------------------------------------------------------------------------------
+    # -- properties -----------------------------------------------------------------------------------------------
 
     @property
     def client_urls(self) -> tuple[str, ...]:
-        """Where clients reach it, with the real ports."""
+        """The client URLs, with the ports that were actually bound."""
         if self._web is None:
             raise RuntimeError("the server is not running")
         return self._web.client_urls
@@ -378,21 +378,21 @@ class Server:
 
     @property
     def service(self) -> NodeService:
-        """The node's facade, for calls from within the process."""
+        """The node's service API, for in-process calls."""
         if self._service is None:
             raise RuntimeError("the server is not running")
         return self._service
 
-    # -- inside ---------------------------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------------------------
 
     def _load_attendant(self) -> Attendant:
-        from kvserver.cluster.manager import Attendant  # most nodes have no token, and start sooner without it
+        from kvserver.cluster.manager import Attendant  # lazy import: most nodes have no join token
 
         self._attendant = Attendant(self._given, self._clock, self._rng)
         return self._attendant
 
     def _attend_if_wanted(self, *, is_asked: bool = False) -> None:
-        """Let a member without ``--join`` take part, once its cluster has a token or a command here asks for one."""
+        """Without ``--join``, start the cluster manager once the cluster has a token or a local command needs it."""
         if self._attendant or not (self._assembly and self._network and self._web and self._runner):
             return
         engine = self._assembly.engine
@@ -421,10 +421,10 @@ class Server:
 
     def _failed(self, web: WebServer, error: StartupError) -> None:
         if not isinstance(error, MemberRemovedError):
-            # What this member has in memory may not be on its disk: nobody may read it, not even while it stops.
+            # The in-memory state may not be durable, so no client may read it, even during shutdown.
             web.abort()
         if self._given.join and isinstance(error, MemberRemovedError | MemberFencedError):
-            if self._is_serving:  # else the start sees the error, or it is stopping
+            if self._is_serving:  # otherwise start() sees the error, or the server is stopping
                 self._is_serving = False
                 self._rejoining = asyncio.create_task(self._rejoin())
             return
@@ -433,7 +433,7 @@ class Server:
     def _set_failed(self, error: Exception) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_exception(error)
-            self._closed.exception()  # marks it as seen: not everybody waits
+            self._closed.exception()  # mark it as retrieved, since there may be no waiter
 
     def _set_closed(self) -> None:
         if self._closed is not None and not self._closed.done():
@@ -441,17 +441,17 @@ class Server:
 
 
 async def _report_waiting(config: Config) -> None:
-    """Say now and then what a start waits for, and where the others have to reach this member."""
+    """Periodically log that startup is waiting for a leader, with this member's advertised URLs."""
     while True:
         await asyncio.sleep(limits.WAITING_NEWS_SECONDS)
         log.warning(
-            "no leader yet: a majority of the members has to run, and to reach this one where it is advertised",
+            "no leader yet: a majority of the members must be running and able to reach this one's advertised URLs",
             extra={"advertised": config.initial_advertise_peer_urls, "listening": config.listen_peer_urls},
         )
 
 
 def _encrypted_sides(config: Config, peers: Credentials) -> list[Credentials]:
-    """Return the credentials that are in use: files may be named for ports that are plain."""
+    """Return the credentials in use. Certificate files may be configured even for ports without TLS."""
     sides = []
     for_clients = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
     if any(address_of(url).secure for url in for_clients):

@@ -1,9 +1,9 @@
-"""The versions that a node tells: its own, and the etcd release whose behaviour it follows.
+"""The versions that a node reports: its own, and the etcd release that it is compatible with.
 
-Clients and tools parse the etcd version to choose features, so it names a release that the differential tests compare
-with. The *cluster version* is what all members understand: ``3.7.0`` for members of 3.7.4. It only grows; see
-``node.core.cluster_version``. Between members a version also carries the data format, from format 4 on, as build
-metadata: ``3.7.0+4``. Releases before that ignore the suffix, and clients never see it.
+Clients and tools select features by the etcd version, so it names a release covered by the differential tests. The
+*cluster version* is the version that all members support: ``3.7.0`` for members running 3.7.4. It never decreases; see
+``node.core.cluster_version``. Since data format 4, versions exchanged between members carry the format as build
+metadata: ``3.7.0+4``. Earlier releases ignore the suffix, and clients never see it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PEER_VERSION = f"{ETCD_VERSION}+{DATA_FORMAT}"
 """The release that this member reports to the other members."""
 
 OLDEST_CLUSTER_VERSION = "3.5.0"
-"""What the oldest release says that a member can share a cluster with."""
+"""The version reported by the oldest release that can share a cluster with this one."""
 
 
 def cluster_version_of(release: str) -> str:
@@ -32,13 +32,13 @@ def cluster_version_of(release: str) -> str:
 
 
 def rank(version: str) -> tuple[int, int, int]:
-    """Return what orders versions between members: major, minor, and the data format if there is one.
+    """Return a sort key for member versions: major, minor, and the data format if present.
 
     >>> rank("3.7.4") < rank("3.7.0+4") < rank("3.8.0+4")
     True
 
     Raises:
-        ValueError: it is no version.
+        ValueError: The string is not a version.
     """
     return *numbers(version), int(version.partition("+")[2] or 0)
 
@@ -53,23 +53,23 @@ def for_clients(version: str) -> str:
 
 
 def numbers(version: str) -> tuple[int, int]:
-    """Return a version's major and minor number, which alone decide about features.
+    """Return the major and minor number, which alone determine the available features.
 
     >>> numbers("3.10.1") > numbers("3.9.0")
     True
 
     Raises:
-        ValueError: it is no version.
+        ValueError: The string is not a version.
     """
     major, minor, *_ = version.split(".")
     return int(major), int(minor)
 
 
 def version_page(agreed: str) -> dict[str, str]:
-    """Return what ``/version`` says.
+    """Return the body of the ``/version`` endpoint.
 
     Args:
-        agreed: the cluster version; empty when there is none yet.
+        agreed: The cluster version, or "" if not decided yet.
     """
     cluster = for_clients(agreed) or "not_decided"
     return {"etcdserver": ETCD_VERSION, "etcdcluster": cluster, "storage": cluster, "kvserver": KVSERVER_VERSION}

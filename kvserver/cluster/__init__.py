@@ -1,6 +1,6 @@
-"""Clusters that form and heal themselves: ``--join``.
+"""Self-bootstrapping, self-healing clusters (``--join``).
 
-The server has one entry, :class:`~kvserver.cluster.manager.Attendant`, and loads it only with ``--join`` or in a
-cluster that has a join token. ``formation`` and ``policy`` decide, and are pure. Their shells are ``arrival``, until a
-machine has a cluster, and ``healing``. Machines talk over ``channel``; members answer there by ``registrar``.
+The only entry point is :class:`~kvserver.cluster.manager.ClusterManager`, loaded only with ``--join`` or if the cluster
+has a join token. ``formation`` and ``policy`` are sans-I/O state machines, driven by ``bootstrapper`` and ``healer``.
+Machines communicate over ``join_channel``, where ``join_server`` handles the requests to a member.
 """

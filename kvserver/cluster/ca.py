@@ -1,6 +1,7 @@
-"""The two authorities of a cluster, for members and for clients, as the files that ``kvserver cert init`` makes.
+"""A cluster's member CA and client CA, in the file layout of ``kvserver cert init``.
 
-Their certificates and revocation lists are replicated. Their keys are files on the voters, and in no log or snapshot.
+The CA certificates and revocation lists are replicated. The keys are files on the voters, never in the WAL or
+snapshots.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ MEMBERS_CA, CLIENTS_CA = "members-ca.crt", "clients-ca.crt"
 PUBLIC = (MEMBERS_CA, CLIENTS_CA, MEMBERS_REVOKED, CLIENTS_REVOKED)
 KEYS = ("members-ca.key", "clients-ca.key")
 SAVED = (*PUBLIC, *KEYS, ISSUED)
-"""What ``kvserver cert save`` writes."""
+"""The files written by ``kvserver cert save``."""
 
 MACHINE_CERTIFICATES = ("admin.crt", "console.crt", "member.crt")
-"""What each machine gets: the user root, a client that is no user, and the member. The last one dates them all."""
+"""Each machine's certificates: root user, client without a user, and member. The last one's expiry renews all."""
 
 
 @dataclass(frozen=True, slots=True)
 class SigningRequest:
-    """What a machine wants certificates for; the keys are public ones in PEM form."""
+    """A machine's certificate signing request. The keys are PEM-encoded public keys."""
 
     name: str
     hosts: Sequence[str]
@@ -44,10 +45,10 @@ class SigningRequest:
 
 
 class Authorities:
-    """Both authorities with their keys.
+    """The member and client CAs, with their private keys.
 
     Raises:
-        StartupError: a file is missing, or a key is not that of its certificate.
+        StartupError: A file is missing, or a key does not match its certificate.
     """
 
     def __init__(self, files: Mapping[str, str]) -> None:
@@ -57,16 +58,16 @@ class Authorities:
                 for certificate, key in zip((MEMBERS_CA, CLIENTS_CA), KEYS, strict=True)
             )
         except KeyError as error:
-            raise StartupError(f"the authorities are not complete: {error.args[0]} is missing") from None
+            raise StartupError(f"the CA files are incomplete: {error.args[0]} is missing") from None
         self._files = files
 
     def sign_machine(self, request: SigningRequest, days: int = CERTIFICATE_DAYS, *, member_id: int = 0) -> PemFiles:
-        """Return the :data:`MACHINE_CERTIFICATES`; with a member id they are revoked together with their renewals."""
+        """Issue the :data:`MACHINE_CERTIFICATES`. With a member ID, revoking them also revokes their renewals."""
 
         def serial() -> int:
             return member_id and serial_in_lineage(member_id, request.member_key)
 
-        name = request.name.encode()[:64].decode(errors="ignore")  # the longest common name
+        name = request.name.encode()[:64].decode(errors="ignore")  # maximum length of a common name
         hosts = member_hosts(request.hosts)
         member = self._members.sign(
             request.member_key.encode(), name, hosts, is_server=True, days=days, serial=serial()
@@ -78,14 +79,14 @@ class Authorities:
         }
 
     def sign_client(self, key: str, name: str, days: int, *, names_user: bool, serial: int = 0) -> str:
-        """Return the certificate of a client."""
+        """Issue a client certificate."""
         signed = self._clients.sign(
             key.encode(), name, (), is_server=False, days=days, names_user=names_user, serial=serial
         )
         return signed.decode()
 
     def revoke(self, serials: Collection[int]) -> PemFiles:
-        """Return both revocation lists with these serial numbers added: a machine has certificates of both."""
+        """Return both revocation lists with these serials added, since a machine has certificates from both CAs."""
         return {
             name: authority.revoke(serials, self._files.get(name, "").encode()).decode()
             for name, authority in ((MEMBERS_REVOKED, self._members), (CLIENTS_REVOKED, self._clients))
@@ -93,7 +94,7 @@ class Authorities:
 
 
 def new_authorities(cluster_id: int) -> PemFiles:
-    """Return the files of two new authorities."""
+    """Create a member CA and a client CA, and return their files."""
     files: PemFiles = {}
     for side in ("members", "clients"):
         _, issued = Authority.create(f"kvserver {side} of {cluster_id:x}", AUTHORITY_DAYS)
@@ -102,7 +103,7 @@ def new_authorities(cluster_id: int) -> PemFiles:
 
 
 def fingerprint(files: Mapping[str, str]) -> str:
-    """Return the SHA-256 of the members' authority; empty if there is none."""
+    """Return the SHA-256 fingerprint of the member CA, or "" if there is none."""
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(files[MEMBERS_CA])).hexdigest() if MEMBERS_CA in files else ""
 
 
@@ -112,12 +113,12 @@ def serial_of(certificate: str) -> int:
 
 
 def only(files: Mapping[str, str], names: Iterable[str]) -> PemFiles:
-    """Return the files that have one of these names, in their order."""
+    """Return only the named files, in the order of ``names``."""
     return {name: files[name] for name in names if name in files}
 
 
 def read_files(folder: Path, names: Iterable[str]) -> PemFiles:
-    """Return those of some files that are in a folder."""
+    """Read the named files that exist in a directory."""
     return {
         name: read_file(folder / name).decode("utf-8-sig", "replace").replace("\r\n", "\n")
         for name in names

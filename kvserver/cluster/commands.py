@@ -1,7 +1,7 @@
-"""``kvserver token``, ``kvserver restore``, and the steps of ``kvserver cert`` that a cluster carries out.
+"""``kvserver token``, ``kvserver restore``, and the ``kvserver cert`` subcommands that a cluster executes.
 
-They run on a member's machine, and prove to its server that they can read its data directory. A client's certificate is
-not enough: without users every client could otherwise make itself a member.
+They run on a member's machine and authenticate by proving that they can read its data directory. A client certificate
+is not enough, because with authentication disabled any client could then make itself a member.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ _DEFAULT_DATA = Path(f"{DEFAULT_NAME}.etcd")
 
 
 def add_member_flags(command: argparse.ArgumentParser) -> None:
-    """Add the flags that say which member on this machine a command talks to."""
+    """Add the flags that select the local member for a command."""
     command.add_argument(
-        "--data-dir", type=Path, help="of a member on this machine (that of the admin.env in use, or ETCD_DATA_DIR)"
+        "--data-dir", type=Path, help="data directory of a local member (default: from admin.env or ETCD_DATA_DIR)"
     )
     command.add_argument(
         "--peer-address",
         metavar="HOST:PORT",
-        help="where that member listens for members; needed once, in a cluster founded by a list (127.0.0.1:2380)",
+        help="the member's peer address; needed once, with --initial-cluster (default: 127.0.0.1:2380)",
     )
 
 
 def _data_path(options: argparse.Namespace) -> Path | None:
-    """Return the data directory that the flags or the environment mean; None if there is no sign of a member."""
+    """Return the data directory from the flags or the environment, or None if no member is found."""
     if options.data_dir:
         return Path(options.data_dir)
     folder = Path(os.environ.get("ETCDCTL_CERT", "")).parent
@@ -62,10 +62,10 @@ def _named_by_environment() -> Path | None:
 
 
 class LocalMember:
-    """The member on this machine that a command means.
+    """A client for the local member that a command targets.
 
     Raises:
-        StartupError: there is none.
+        StartupError: There is no such member.
     """
 
     def __init__(self, options: argparse.Namespace) -> None:
@@ -79,40 +79,41 @@ class LocalMember:
         self._url = join_url(options.peer_address or self.home.read(OPERATOR_URL).get(OPERATOR_URL, "127.0.0.1"))
 
     def ask(self, what: str, **fields: object) -> Json:
-        """Return the member's answer; raise ``KvError`` if there is none, or it refuses."""
+        """Send a request to the member and return its response. Raises ``KvError`` on failure."""
         try:
             return asyncio.run(call(self._url, self.home.operator_token(), {"ask": what, **fields}))
         except NoAnswerError as error:
             raise NoAnswerError(
-                f"the member of {self.home.data_path} does not answer at {error}. It has to run, with this release; "
-                "if it listens elsewhere, give --peer-address. 'kvserver token create --new' needs no member"
+                f"the member of {self.home.data_path} does not respond at {error}. It must be running this "
+                "release; if it listens elsewhere, set --peer-address. 'kvserver token create --new' needs "
+                "no member"
             ) from error
 
 
 def token_parser() -> argparse.ArgumentParser:
-    """Return the arguments of ``kvserver token``."""
+    """Return the argument parser of ``kvserver token``."""
     command = argparse.ArgumentParser(
         prog="kvserver token",
-        description="Make and revoke the secrets with which machines found and join a cluster.",
-        epilog="A token gives all data and a vote. Keep it like a password.",
+        description="Manage the tokens that machines use to bootstrap and join a cluster.",
+        epilog="A token grants access to all data and a vote. Protect it like a password.",
     )
     steps = command.add_subparsers(dest="step", required=True, metavar="STEP")
     for name, text in (
-        ("create", "print a token: for the cluster of a member on this machine, or else for a new cluster"),
-        ("list", "show the ids of the tokens that count"),
+        ("create", "print a token for the local member's cluster, or for a new cluster if there is none"),
+        ("list", "list the IDs of the valid tokens"),
         ("rotate", "print a new token, and revoke all others"),
         ("revoke", "revoke a token; members that joined with it stay"),
     ):
         add_member_flags(steps.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}."))
-    steps.choices["create"].add_argument("--new", action="store_true", help="for a new cluster, whatever runs here")
-    steps.choices["revoke"].add_argument("id", metavar="ID", help="as 'kvserver token list' shows it")
+    steps.choices["create"].add_argument("--new", action="store_true", help="create a token for a new cluster")
+    steps.choices["revoke"].add_argument("id", metavar="ID", help="the token ID from 'kvserver token list'")
     return command
 
 
 def _token(options: argparse.Namespace) -> None:
     if options.step == "create" and (options.new or not (_data_path(options) or options.peer_address)):
         _print_token(
-            JoinToken(int(time.time())), "founds a new cluster within a day; for a running one give --data-dir"
+            JoinToken(int(time.time())), "can bootstrap a new cluster within a day; for a running one, pass --data-dir"
         )
         return
     member = LocalMember(options)
@@ -142,15 +143,19 @@ def _print_token(token: JoinToken, use: str) -> None:
 
 
 def restore_parser() -> argparse.ArgumentParser:
-    """Return the arguments of ``kvserver restore``."""
+    """Return the argument parser of ``kvserver restore``."""
     command = argparse.ArgumentParser(
         prog="kvserver restore",
-        description="Let machines with --join found their cluster anew from a backup. Run it on each machine of "
-        "--join, before its server starts or while that waits.",
+        description="Restore a --join cluster from a backup. Run this on each machine in --join, before its server "
+        "starts or while the server is waiting.",
     )
-    command.add_argument("backup", type=Path, metavar="BACKUP", help="the same file on all machines")
-    command.add_argument("--data-dir", type=Path, help=f"the server's (ETCD_DATA_DIR, or {_DEFAULT_DATA})")
-    command.add_argument("--authorities", type=Path, metavar="DIR", help="what 'kvserver cert save' wrote")
+    command.add_argument(
+        "backup", type=Path, metavar="BACKUP", help="the backup file; must be the same on all machines"
+    )
+    command.add_argument(
+        "--data-dir", type=Path, help=f"the server's data directory (default: ETCD_DATA_DIR or {_DEFAULT_DATA})"
+    )
+    command.add_argument("--authorities", type=Path, metavar="DIR", help="the CA directory from 'kvserver cert save'")
     return command
 
 
@@ -159,11 +164,11 @@ def _restore(options: argparse.Namespace) -> None:
     initial_state.stage(home, options.backup, options.authorities)
     print(f"{home.data_path} is ready. The cluster begins with the backup when all machines of --join have it and run.")
     if options.authorities is None:
-        print("Without --authorities it makes new ones: clients need new certificates, from 'kvserver cert client'.")
+        print("Without --authorities it creates new CAs: clients need new certificates from 'kvserver cert client'.")
 
 
 def cert(options: argparse.Namespace) -> str:
-    """Carry out a step of ``kvserver cert`` with the cluster; return what is said of it."""
+    """Run a ``kvserver cert`` subcommand against the cluster and return its output."""
     member = LocalMember(options)
     if options.step == "client":
         return _client(member, options)
@@ -178,19 +183,19 @@ def cert(options: argparse.Namespace) -> str:
     if options.step == "restore":
         Authorities(present)
         member.ask("restore authorities", files=present)
-        return f"The cluster signs with the authorities of {options.directory}; its voters get their keys.\n"
+        return f"The cluster signs with the CAs of {options.directory}; its voters get the keys.\n"
     files = only(member.ask("save authorities")["files"], SAVED) | member.home.read(*KEYS)
     if present and fingerprint(present) != fingerprint(files):
-        raise StartupError(f"{options.directory} holds other authorities, which would be lost; name another folder")
+        raise StartupError(f"{options.directory} holds other CAs, which would be lost; choose another directory")
     _write(options.directory, files)
-    return f"{options.directory} has the authorities with their keys. Keep it secret, and apart from the backups.\n"
+    return f"{options.directory} has the CAs and their keys. Keep it secret, and apart from the backups.\n"
 
 
 def _client(member: LocalMember, options: argparse.Namespace) -> str:
     check_name(options.name)
     folder = Path(options.out or options.name).absolute()
     if read_files(folder, KEYS):
-        raise StartupError(f"{folder} holds other authorities, which would be lost; name another folder with --out")
+        raise StartupError(f"{folder} holds other CAs, which would be lost; choose another directory with --out")
     key = new_key()
     answer = member.ask(
         "sign client",

@@ -1,7 +1,6 @@
-"""What a member answers on the ``channel``: to machines with a token, and to commands on its own machine.
+"""A member's handlers for ``join_channel`` requests, from machines with a token and from local commands.
 
-Whatever changes something checks the token again after a linearizable read, so a member that lags honours no token
-that was revoked.
+Every mutating request rechecks the token after a linearizable read, so a lagging member never honours a revoked token.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ log = logging.getLogger("kvserver.cluster.registrar")
 
 
 class Registrar:
-    """Answers for one member, which runs with ``config``."""
+    """Handles join requests and operator commands on one member."""
 
     def __init__(
         self, config: Config, engine: Engine, home: Home, ledger: TrustLedger, signer: Signer, healer: Healer
@@ -57,7 +56,7 @@ class Registrar:
         self._signer = signer
         self._healer = healer
         self.process_id = secrets.token_hex(8)
-        """Tells this process from a clone of its member."""
+        """Distinguishes this process from a clone of the same member."""
         self._operator = home.operator_token().verifier()
         self._commands = {
             "tokens": self._tokens,
@@ -71,16 +70,16 @@ class Registrar:
         }
 
     def verifiers(self) -> list[Verifier]:
-        """Return those of the tokens that count now."""
+        """Return the verifiers of the currently valid tokens."""
         first = self._home.record.first_token
         if first and not self._ledger.has_begun:
             return [Verifier.decode(first), self._operator]
         return [*self._ledger.tokens(), self._operator]
 
     async def finish_founding(self) -> None:
-        """Return when a cluster that this member has founded has its first settings, or the member has stopped.
+        """Wait until a cluster bootstrapped by this member has its initial settings, or the member stops.
 
-        Until then it looks like a cluster without a token, which neither heals nor can be resized.
+        Until then it looks like a cluster without a token, which cannot heal or be resized.
         """
         record = self._home.record
         while record.first_token and record.promise and not (self._ledger.has_begun or self._engine.is_stopped):
@@ -91,7 +90,7 @@ class Registrar:
                 await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
 
     async def catch_up(self) -> None:
-        """Return when the settings here are current; in a new cluster, write the first ones."""
+        """Wait until the local settings are current. In a new cluster, write the initial settings."""
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
         await self._ledger.catch_up()
@@ -103,11 +102,11 @@ class Registrar:
             try:
                 await self._ledger.begin(settings)
             except KvError as error:
-                if error.code != Code.ABORTED:  # which means that another founder was first
+                if error.code != Code.ABORTED:  # ABORTED means another founder wrote them first
                     raise
 
     async def answer(self, request: Json, token: Verifier, host: str) -> Json:
-        """Return the answer to a request of somebody who has proved a token; raise ``KvError`` to refuse."""
+        """Handle an authenticated request and return the response. Raises ``KvError`` to reject it."""
         ask = request["ask"]
         if token == self._operator:
             try:
@@ -115,7 +114,7 @@ class Registrar:
             except KvError as error:
                 if ask not in ("save authorities", "list certificates"):
                     raise
-                log.info("using this member's own state, which may be stale: %s", error)  # it may be the last one
+                log.info("using this member's own state, which may be stale: %s", error)  # it may be the last member
             return await self._commands[ask](request)
         if ask == "standing":
             return self._standing(host)
@@ -160,10 +159,10 @@ class Registrar:
         }
 
     async def _admit(self, machine: Applicant) -> Json | None:
-        """Make a machine a member; return the answer instead if asking again would not help."""
+        """Admit a machine. If it is permanently rejected, return the response to send instead."""
         known = self._engine.machine.membership.get(machine.id)
         if known and (known.client_urls or not known.is_learner):
-            return {"removed": True}  # who joins has no log, so needs another id than one that may have had one
+            return {"removed": True}  # a joiner has no WAL, so it cannot reuse an ID that may have had one
         try:
             await self._healer.admit(machine)
         except errors.MemberNotFoundError:
@@ -175,7 +174,7 @@ class Registrar:
         return None
 
     def _check_renewal(self, member_id: int, signing: SigningRequest, certificate: str) -> None:
-        """Refuse to renew anything but a member's own certificate, for the key that it had."""
+        """Allow a member to renew only its own certificate, and only for the same key."""
         authority = self._ledger.authorities()[MEMBERS_CA]
         owners = {serial: owner for serial, _, owner in self._ledger.issued()}
         if not (
@@ -183,7 +182,7 @@ class Registrar:
             and owners.get(serial_of(certificate), member_id) == member_id
             and is_certificate_of(certificate.encode(), signing.member_key.encode(), authority.encode())
         ):
-            raise KvError("the certificate to renew is not that of this member", Code.PERMISSION_DENIED)
+            raise KvError("the certificate to renew does not belong to this member", Code.PERMISSION_DENIED)
 
     # -- commands -------------------------------------------------------------------------------------------------
 
@@ -198,7 +197,7 @@ class Registrar:
         token = Verifier.decode(request["verifier"])
         revoked = {TOKEN + one.id: one.encode() for one in self._ledger.tokens()} if request["alone"] else {}
         await self._ledger.change({**dict.fromkeys(revoked), TOKEN + token.id: token.encode()}, revoked)
-        log.info("made a join token", extra={"token-id": token.id, "others-revoked": len(revoked)})
+        log.info("created a join token", extra={"token-id": token.id, "others-revoked": len(revoked)})
         return {}
 
     async def _revoke_token(self, request: Json) -> Json:
@@ -227,7 +226,7 @@ class Registrar:
     async def _save_authorities(self, request: Json) -> Json:
         self._signer.check_signs()
         if not self._home.has_keys():
-            raise KvError("this member does not have the authorities' keys; run the command on a voter that has")
+            raise KvError("this member does not have the CA keys; run the command on a voter that has them")
         return {"files": {**self._ledger.authorities(), ISSUED: self._ledger.issued_text()}}
 
     async def _restore_authorities(self, request: Json) -> Json:
@@ -235,21 +234,21 @@ class Registrar:
         present = self._ledger.authorities()
         Authorities(files | present)
         if self._engine.member_id not in self._engine.machine.conf_state.voters:
-            raise KvError("a spare does not keep the authorities' keys; run the command on a voter")
+            raise KvError("a spare does not keep the CA keys; run the command on a voter")
         if not present and not (
             not are_plain(config.initial_advertise_peer_urls)
             and _is_among(files[MEMBERS_CA], config.peer_trusted_ca_file)
             and _is_among(files[CLIENTS_CA], config.trusted_ca_file)
         ):
-            raise KvError("this member does not run with these authorities; name the folder that made its --cert-dir")
+            raise KvError("this member does not use these CAs; pass the directory that issued its --cert-dir")
         if not present:
             await self._ledger.change(authority_settings(files), {AUTHORITY + MEMBERS_CA: None})
         self._home.write(only(files, KEYS))
-        log.info("got the authorities' keys from a command")
+        log.info("received the CA keys from a local command")
         return {}
 
 
 def _is_among(certificate: str, path: str) -> bool:
-    """Return whether a file of authorities has this one."""
+    """Return whether a CA bundle contains a certificate."""
     wanted = x509.load_pem_x509_certificate(certificate.encode())
     return bool(path) and wanted in x509.load_pem_x509_certificates(read_file(path))

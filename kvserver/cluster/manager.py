@@ -1,4 +1,4 @@
-"""The server's one entry to this package: finds a machine its place in a cluster, and looks after it there."""
+"""The server's entry point to this package: bootstraps or joins a cluster, then runs the maintenance tasks."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ log = logging.getLogger("kvserver.cluster.attendant")
 
 
 class Attendant:
-    """Accompanies one member: :meth:`find_place` if it has ``--join``, :meth:`attend`, :meth:`stop`, :meth:`close`.
+    """Manages one member's cluster. Call :meth:`join` (with ``--join``), :meth:`start`, :meth:`stop`, :meth:`close`.
 
     Args:
-        config: as it was given.
-        clock: monotonic time.
-        rng: randomness that need not be secret.
+        config: The configuration as provided by the operator.
+        clock: The monotonic clock.
+        rng: A non-cryptographic random number generator.
     """
 
     def __init__(self, config: Config, clock: Clock, rng: Rng) -> None:
@@ -56,16 +56,16 @@ class Attendant:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def find_place(self, *, was_removed: bool) -> tuple[Config, Identity | None]:
-        """Wait until the machine has a cluster.
+        """Wait until the machine has bootstrapped or joined a cluster.
 
         Args:
-            was_removed: whether the member that ran here until now has learned that it was removed.
+            was_removed: Whether the member that ran here has learned that it was removed.
 
         Returns:
-            The configuration to run with, and who the member is unless its log says so.
+            The effective configuration, and the member's identity unless its WAL already has it.
 
         Raises:
-            StartupError: the flags or the data directory cannot be used.
+            StartupError: The flags or the data directory are unusable.
         """
         given, home, fs = self._given, self._home, OsFileSystem()
         self._lock = home.lock()
@@ -89,10 +89,11 @@ class Attendant:
             )
         elif given.force_new_cluster and not (home.path / FORCED).exists():
             await self._refuse_beside_leader()
-            if home.read(MEMBERS_CA) and not home.has_keys():  # no refusal: a spare may have the last copy of the data
+            if home.read(MEMBERS_CA) and not home.has_keys():  # only warn: a spare may have the last copy of the data
                 log.warning(
-                    "this member lacks the authorities' keys, so no machine can join it: run 'kvserver cert restore "
-                    "DIR' here, with a folder from 'kvserver cert save' or a former voter's replaced-<id>/cluster"
+                    "this member lacks the CA keys, so no machine can join it: run 'kvserver cert restore "
+                    "DIR' here, with a directory from 'kvserver cert save' or a former voter's "
+                    "replaced-<id>/cluster"
                 )
         config = addresses.member_config(given, home)
         if addresses.is_local_only(config.initial_advertise_peer_urls, given.join):
@@ -105,7 +106,7 @@ class Attendant:
         return self._first_start(config) if is_new else (config, None)
 
     async def _refuse_beside_leader(self) -> None:
-        """Refuse to force a second cluster, as would happen if the flag were added to the line of all machines."""
+        """Refuse to force a second cluster, as would happen if the flag were added on every machine."""
         token = JoinToken.read(self._given.token_file)
         for url in dict.fromkeys([*await addresses.join_urls(self._given), *self._home.others()]):
             try:
@@ -128,8 +129,8 @@ class Attendant:
         beginning = initial_state.beginning_of(self._given, self._home)
         if beginning.content != record.content:
             raise ConfigError(
-                "this machine agreed to found its cluster with another backup or other certificates: start it with the "
-                "flags that it had, or with an empty --data-dir"
+                "this machine agreed to bootstrap its cluster with another backup or other certificates: "
+                "start it with its previous flags, or with an empty --data-dir"
             )
         identity = Identity(record.cluster_id, record.id, record.promise.members())
         return replace(config, initial_snapshot=beginning.backup), identity
@@ -137,17 +138,17 @@ class Attendant:
     def attend(
         self, config: Config, engine: Engine, network: Network, metrics: Metrics, on_removed: Callable[[], None]
     ) -> None:
-        """Begin to answer other machines, to renew certificates, and to heal the cluster when this member leads.
+        """Start serving join requests, renewing certificates and, while this member is the leader, healing the cluster.
 
         Args:
-            config: what the member runs with.
-            engine: the member.
-            network: its connections to the other members.
-            metrics: gets those of healing.
-            on_removed: called when the member turns out to have been removed.
+            config: The effective configuration.
+            engine: The member's engine.
+            network: The peer network.
+            metrics: The registry for the healing metrics.
+            on_removed: Called when the member learns that it was removed.
 
         Raises:
-            StartupError, OSError: the data directory cannot be used.
+            StartupError, OSError: The data directory is unusable.
         """
         home = self._home
         home.create()
@@ -169,26 +170,26 @@ class Attendant:
         self._tasks = [start_background_task(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
 
     def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
-        """Begin to look for another process with this member's id at ``--join``, after :meth:`attend`."""
+        """Start polling ``--join`` for another process with this member's ID. Call it after :meth:`start`."""
         assert self._registrar is not None
         own_urls, process_id = config.initial_advertise_peer_urls, self._registrar.process_id
         work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
         self._tasks.append(start_background_task(work, "looks for clones"))
 
     async def finish_founding(self) -> None:
-        """Return when a cluster that this member has founded has its first settings, or the member has stopped."""
+        """Wait until a cluster bootstrapped by this member has its initial settings, or the member stops."""
         if self._registrar is not None:
             await self._registrar.finish_founding()
 
     def take(self, sock: socket.socket, peer: str) -> None:
-        """Serve a connection to the peer port that begins with the greeting of ``channel``."""
+        """Serve a peer port connection that starts with the ``join_channel`` greeting."""
         if self._answerer is None:
             sock.close()
         else:
             self._answerer.take(sock, peer)
 
     async def stop(self) -> None:
-        """End what :meth:`attend` began."""
+        """Stop the tasks and connections created by :meth:`start`."""
         answerer, self._answerer = self._answerer, None
         for task in self._tasks:
             task.cancel()
@@ -197,6 +198,6 @@ class Attendant:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def close(self) -> None:
-        """Give up the data directory."""
+        """Release the lock on the data directory."""
         if self._lock is not None:
             self._lock.release()

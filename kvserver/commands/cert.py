@@ -1,4 +1,4 @@
-"""``kvserver cert``: a private authority for members, one for clients, and their certificates.
+"""``kvserver cert``: manage private CAs for members and clients, and the certificates they issue.
 
 $ kvserver cert init certs
 $ kvserver cert member certs m1 10.0.0.1
@@ -6,7 +6,7 @@ $ kvserver cert client certs deploy
 $ kvserver cert revoke certs deploy
 $ kvserver cert list certs
 
-Without the directory, ``client``, ``revoke`` and ``list`` are carried out by a cluster that has its own authorities.
+Without the directory, ``client``, ``revoke`` and ``list`` use the running cluster's built-in CAs.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from kvserver.security.settings import client_environment
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the command's arguments."""
+    """Return the command's argument parser."""
     command = argparse.ArgumentParser(
         prog="kvserver cert",
-        description="Make the certificates of a secure cluster: once two authorities, then one certificate for each "
-        "member and each client. A cluster started with --join has its own authorities: on a member's machine, "
-        "'client NAME', 'revoke NAME' and 'list' need no DIR.",
-        epilog="The directory holds the authorities' keys. Keep it on a machine that nobody else uses.",
+        description="Manage the certificates of a secure cluster: create two CAs once, then one certificate per member "
+        "and client. A cluster started with --join has built-in CAs: on a member's machine, 'client NAME', "
+        "'revoke NAME' and 'list' need no DIR.",
+        epilog="The directory holds the CA keys. Keep it on a machine that only you can access.",
     )
     steps = command.add_subparsers(dest="step", required=True, metavar="STEP")
 
@@ -43,39 +43,41 @@ def parser() -> argparse.ArgumentParser:
                 type=Path,
                 metavar="DIR",
                 nargs="?",
-                help="of the authorities; without it, the cluster's own",
+                help="the CA directory (default: use the cluster's built-in CAs)",
             )
         else:
-            step.add_argument("directory", type=Path, metavar="DIR", help="where all of it is kept")
+            step.add_argument("directory", type=Path, metavar="DIR", help="the CA directory")
         if name not in ("init", "member"):
             commands.add_member_flags(step)
         if issues:
             step.add_argument(
                 "--days",
                 type=_days,
-                help="how long it is valid (397; members 367 to 397, so that they end apart; the authorities 3650)",
+                help="validity in days (default: 397; members 367 to 397, to stagger expiry; CAs 3650)",
             )
         return step
 
-    add("init", "make the two authorities")
-    member = add("member", "make or renew the certificate of a member")
+    add("init", "create the member CA and the client CA")
+    member = add("member", "issue or renew a member certificate")
     member.add_argument("name", metavar="NAME", help="the member's name")
     member.add_argument(
-        "hosts", metavar="HOST", nargs="*", help="its host names and addresses; when renewed, the same as before"
+        "hosts", metavar="HOST", nargs="*", help="its host names and addresses (on renewal, default: unchanged)"
     )
-    client = add("client", "make or renew the certificate of a client")
-    client.add_argument("name", metavar="NAME", help="the client's name, which is its user's too")
+    client = add("client", "issue or renew a client certificate")
+    client.add_argument("name", metavar="NAME", help="the client's name, which is also its user name")
     client.add_argument(
         "--no-user",
         action="store_true",
-        help="the certificate names no user: the client logs in with a password, as the JSON gateway demands",
+        help="omit the user name: the client logs in with a password, as the JSON gateway requires",
     )
-    client.add_argument("--out", metavar="FOLDER", help="where to write what the cluster has signed (NAME)")
+    client.add_argument(
+        "--out", metavar="FOLDER", help="output directory for a cluster-signed certificate (default: NAME)"
+    )
     revoke = add("revoke", "revoke all certificates of a client or member", issues=False)
     revoke.add_argument("name", metavar="NAME", help="its name; clients/NAME or members/NAME if there are both")
     add("list", "show when the CAs and the latest certificate of each holder expire", issues=False)
-    add("save", "save a cluster's own authorities, which are in no backup", issues=False)
-    add("restore", "give a running cluster its authorities, saved or made by init, to sign with", issues=False)
+    add("save", "export a cluster's built-in CAs, which backups do not include", issues=False)
+    add("restore", "import CAs from 'save' or 'init' into a running cluster", issues=False)
     return command
 
 
@@ -86,16 +88,16 @@ def _days(text: str) -> int:
 
 
 def _run(options: argparse.Namespace) -> str:
-    """Do the step; return what is said of it."""
+    """Run the subcommand and return its output."""
     if options.directory is None or options.step in ("save", "restore"):
         return commands.cert(options)
     if any(vars(options).get(name) for name in ("data_dir", "peer_address", "out")):
-        raise StartupError("--data-dir, --peer-address and --out are for a cluster's own authorities: leave out DIR")
+        raise StartupError("--data-dir, --peer-address and --out are for a cluster's built-in CAs: omit DIR")
     directory = CertDirectory(options.directory)
     if options.step == "init":
         directory.create(options.days or AUTHORITY_DAYS)
         return (
-            f"{directory.path} has an authority for members and one for clients. Keep it secret.\n"
+            f"{directory.path} has a CA for members and one for clients. Keep it secret.\n"
             f"Next, for each member: kvserver cert member {directory.path} NAME HOST\n"
         )
     if options.step == "list":

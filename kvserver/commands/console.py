@@ -1,7 +1,7 @@
-"""The console beside a node or a cluster, in a process of its own, so that no page delays anything.
+"""Run the web console next to a node or cluster. It is a separate process, so page loads never delay requests.
 
-The console is a client, and belongs to another package. It is found by the entry point ``kvserver.commands.console``,
-whose value is a module that Python can run with the argument ``console``.
+The console is a client and lives in another package. It is located through the entry point
+``kvserver.commands.console``, which names a module that Python can run with the argument ``console``.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ GROUP = "kvserver.commands.console"
 
 
 class ConsoleProcess:
-    """The console's process.
+    """Manages the console subprocess.
 
     Args:
-        endpoints: Where it reaches the members.
-        listen: Where it listens; at its usual address, or a free port if that is taken, when empty.
-        client: Variables with the files that clients need, as etcdctl takes them.
-        authorities: Certificates that vouch for the members, in PEM form, where no file has them all.
-        flags: Further flags of ``kvctl console``.
+        endpoints: The members' client URLs.
+        listen: The listen address. If empty, the default address, or a free port if that is in use.
+        client: Environment variables that name the client's TLS files, as for etcdctl.
+        authorities: PEM CA certificates for verifying the members, if no single file has them all.
+        flags: Extra flags for ``kvctl console``.
     """
 
     def __init__(
@@ -62,21 +62,21 @@ class ConsoleProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     async def start(self) -> str | None:
-        """Start it; return its address, None when it cannot run. Its log says why, and the node goes on without it."""
-        from importlib.metadata import entry_points  # most nodes have no console, and start sooner without this
+        """Start the console and return its URL. On failure, return None; the cause is logged and the node continues."""
+        from importlib.metadata import entry_points  # lazy import: most nodes have no console
 
         found = next(iter(entry_points(group=GROUP)), None)
         if found is None:
-            log.error("the console is not installed: install the package of kvserver anew")
+            log.error("the console is not installed: reinstall the kvserver package")
             return None
         with ExitStack() as stack:
-            if self._authorities:  # read before it tells its address
+            if self._authorities:  # the console reads the file before it prints its URL
                 file = Path(stack.enter_context(TemporaryDirectory(prefix="kvserver-console-")), "authorities.pem")
                 await asyncio.to_thread(file.write_bytes, self._authorities)
                 self._environment["ETCDCTL_CACERT"] = str(file)
             self._process = subprocess.Popen(  # noqa: ASYNC220  # a server's loop on Windows cannot start processes
                 (sys.executable, "-m", found.module, "console", *self._flags),
-                stdin=subprocess.PIPE,  # it ends with us, however we end
+                stdin=subprocess.PIPE,  # EOF stops it, however this process exits
                 stdout=subprocess.PIPE,
                 **child_options(sys.executable, self._environment),
             )
@@ -85,7 +85,7 @@ class ConsoleProcess:
         return None if address is None else address[0].decode()
 
     async def stop(self) -> None:
-        """Stop it, if it runs."""
+        """Stop the console if it is running."""
         process, self._process = self._process, None
         if process is not None:
             await asyncio.to_thread(_end, process)
@@ -97,18 +97,18 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 
 def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
-    """Return the console of a node.
+    """Return the console process for a node.
 
-    Where the node speaks TLS the console trusts the node's own certificate and the authorities that the node trusts,
-    and shows ``--client-cert-file``, or else the node's certificate. That certificate makes nobody a user: who opens
-    the console signs in. Beyond this machine it is served with the node's certificate, since passwords pass there.
+    With TLS, the console trusts the node's certificate and CAs, and presents ``--client-cert-file`` or else the node's
+    certificate. That certificate does not authenticate visitors, who must sign in. On a non-loopback address the
+    console is served with the node's certificate, because it handles passwords.
 
     Args:
-        config: The node's.
-        bound: Where it listens for clients.
+        config: The node's configuration.
+        bound: The node's bound client URLs.
 
     Raises:
-        StartupError: the node would not let the console in; says what to do.
+        StartupError: The node would reject the console's connection.
     """
     secure = [url for url in (*config.advertised_client_urls(bound), *bound) if address_of(url).secure]
     if not secure:
@@ -122,19 +122,20 @@ def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         with bounded_path(shown[0]) as cert, bounded_path(shown[1]) as key:
-            context.load_cert_chain(cert, key, password="")  # without one OpenSSL asks on the terminal
+            context.load_cert_chain(cert, key, password="")  # otherwise OpenSSL prompts on the terminal
     except OSError as error:
         raise StartupError(
-            f"the console cannot show {shown[0]}: it and {shown[1]} have to be a certificate and its key, and the key "
-            f"must not be encrypted ({error.strerror})"
+            f"the console cannot use {shown[0]}: it and {shown[1]} must be a certificate and its key, and the "
+            f"key must not be encrypted ({error.strerror})"
         ) from error
     node = Credentials(tls)
     refusals = {url: _refusal(context, node, address_of(url).host) for url in (*secure, *local)}
     endpoints = [url for url, refusal in refusals.items() if not refusal]
     if not endpoints:
         raise StartupError(
-            f"the console cannot connect to this node: {refusals[secure[0]]}. Give it a certificate of a client with "
-            "--client-cert-file and --client-key-file, or run 'kvctl console' with --cacert, --cert and --key"
+            f"the console cannot connect to this node: {refusals[secure[0]]}. Give it a client certificate "
+            "with --client-cert-file and --client-key-file, or run 'kvctl console' with --cacert, --cert and "
+            "--key"
         )
     flags = ["--sign-in"]
     if not _is_local(config.console_listen):
@@ -144,7 +145,7 @@ def console_of(config: Config, bound: Sequence[str]) -> ConsoleProcess:
 
 
 def _is_local(listen: str) -> bool:
-    """Return whether only this machine reaches an address to listen on."""
+    """Return whether a listen address is loopback only."""
     host = listen.rpartition(":")[0].strip("[]")
     try:
         return not listen or host == "localhost" or ipaddress.ip_address(host).is_loopback
@@ -153,7 +154,7 @@ def _is_local(listen: str) -> bool:
 
 
 def _refusal(context: ssl.SSLContext, credentials: Credentials, host: str) -> str:
-    """Return why the node with these credentials and the console would not agree on a connection, "" if they would."""
+    """Run an in-memory TLS handshake between the console and the node. Return the error, or "" on success."""
     console = TlsConnection(context, server_side=False, server_name=host)
     with credentials.accept(socket.socket()) as accepted:
         node = accepted.machine

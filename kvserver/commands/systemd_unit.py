@@ -1,8 +1,8 @@
-"""The unit with which systemd runs a node: ``kvserver systemd-unit`` prints it.
+"""``kvserver systemd-unit``: print a systemd unit for a node.
 
-It starts the program that printed it. What differs from machine to machine stands in the environment file.
-The node may write nothing but its state directory and the places that the command's flags name. These flags become
-variables of the unit: the environment file may repeat or override a variable, whereas beside a flag it is refused.
+The unit runs the executable that generated it. Per-machine settings belong in the environment file. The node can write
+only to its state directory and the paths named by the flags. Flags become environment variables in the unit, because
+the environment file can override a variable, whereas a variable that duplicates a flag is an error.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from kvserver.errors import ConfigError
 USAGE = """\
 Usage: kvserver systemd-unit [flags of the node]
 
-Print the unit with which systemd runs this program with these flags. The node can write to /var/lib/kvserver, and to
-what --data-dir, --wal-dir, --backup-dir and --log-outputs name, here or in a --config-file. These folders have to exist
-and to belong to the user kvserver. Name certificates too if they lie below /home, /root or /tmp.
+Print a systemd unit that runs kvserver with these flags. The node can write to /var/lib/kvserver and to the paths in
+--data-dir, --wal-dir, --backup-dir and --log-outputs, set here or in a --config-file. These directories must exist and
+be owned by the user kvserver. Also pass certificate flags if the files are under /home, /root or /tmp.
 """
 
 STATE_DIRECTORY = "/var/lib/kvserver"
@@ -63,14 +63,14 @@ WantedBy=multi-user.target
 
 
 def unit_text(arguments: Sequence[str] = ()) -> str:
-    """Return the unit that runs this program with these flags.
+    """Return the unit that runs this executable with the given flags.
 
     Raises:
-        ConfigError: a flag is unknown, or a path is relative.
+        ConfigError: A flag is unknown, or a path is relative.
     """
     flags = read_arguments(arguments)
     if PORT_FLAG in flags:
-        raise ConfigError("--port has no variable for a unit; give --listen-client-urls and --listen-peer-urls")
+        raise ConfigError("--port has no variable for a unit; use --listen-client-urls and --listen-peer-urls")
     program = Path(sys.argv[0]).absolute()
     command = [sys.executable, "-m", "kvserver"] if program.name == "__main__.py" else [str(program)]
     used = [program, Path(sys.executable), Path(sys.executable).resolve(), Path(__file__)]
@@ -78,12 +78,12 @@ def unit_text(arguments: Sequence[str] = ()) -> str:
     for text, where, is_written in _paths({**flags, **read_texts(arguments, {})[0]}):
         path = Path(text)
         if not path.is_absolute():
-            raise ConfigError(f"{where}: {text} is relative, and systemd starts the node in /; give the whole path")
+            raise ConfigError(f"{where}: {text} is relative, and systemd starts the node in /; use an absolute path")
         used += [path, path.resolve()]
         if is_written:
             written.add(path)
     variables = [f"ETCD_{name.upper().replace('-', '_')}={text}" for name, (text, _) in flags.items()]
-    # With the minus a missing folder is left to the node, which says what to do; systemd would say 226/NAMESPACE.
+    # The "-" prefix lets the node report a missing directory. systemd would only fail with 226/NAMESPACE.
     writable = [f"-{path}" for path in written if not path.is_relative_to(STATE_DIRECTORY)]
     return UNIT.format(
         program=" ".join(map(_word, command)),
@@ -96,7 +96,7 @@ def unit_text(arguments: Sequence[str] = ()) -> str:
 
 
 def _paths(given: Given) -> Iterator[tuple[str, str, bool]]:
-    """Yield each path that the settings name, where it stands, and whether the node writes there."""
+    """Yield each path in the settings, its source, and whether the node writes to it."""
     for name, (text, where) in given.items():
         if name == "log-outputs":
             for output in parse_words(text):
@@ -118,9 +118,9 @@ def _lines(setting: str, values: Sequence[str]) -> str:
 
 
 def _word(text: str) -> str:
-    """Return a text as one word of a unit file."""
+    """Quote a string as one word of a unit file."""
     if not text.isprintable():
-        raise ConfigError(f"{text!r} cannot stand in a unit: it has a control character")
+        raise ConfigError(f"{text!r} cannot be used in a unit: it has a control character")
     escaped = text.replace("%", "%%").replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"' if any(character in text for character in " '\"\\") else escaped
 

@@ -1,12 +1,12 @@
-"""The node's configuration: etcd's flags as the typed fields of one frozen value, and how they are read.
+"""Node configuration: etcd's flags as the typed fields of a frozen dataclass.
 
-Sources, weakest first: defaults; the environment (``ETCD_UPPER_SNAKE``, then ``KVSERVER_UPPER_SNAKE``); command line
-flags (``-x v``, ``--x v``, ``--x=v``); a YAML file given by ``--config-file``, which replaces all others, as in etcd.
-An embedder builds :class:`Config` directly: the same checks run, except those about what was written where.
+Sources, in increasing priority: defaults; the environment (``ETCD_UPPER_SNAKE``, then ``KVSERVER_UPPER_SNAKE``);
+command-line flags (``-x v``, ``--x v``, ``--x=v``); the YAML file in ``--config-file``, which replaces all others, as
+in etcd. Embedders construct :class:`Config` directly and get the same validation, apart from checks across sources.
 
-A :class:`Config` that exists is valid. Every refusal is a :class:`~kvserver.errors.ConfigError` that names the flag,
-the value and what is expected. Nothing here opens a socket or a data directory, or writes a log: what an operator
-should be told besides stands in :attr:`Config.notices`.
+Every :class:`Config` instance is valid. Invalid input raises a :class:`~kvserver.errors.ConfigError` that names the
+flag, the value and what was expected. This package does not open sockets or data directories, and does not log:
+warnings for the operator are collected in :attr:`Config.notices`.
 """
 
 from __future__ import annotations
@@ -68,12 +68,12 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(Options):
-    """A valid configuration of one node; the fields are etcd's flags with underscores, which ``kvserver --help`` lists.
+    """A validated node configuration. The fields are the flags in ``kvserver --help``, with underscores.
 
-    Durations are seconds as float, except ``heartbeat_interval`` and ``election_timeout``: milliseconds, as in etcd.
+    Durations are float seconds, except ``heartbeat_interval`` and ``election_timeout``, in milliseconds as in etcd.
 
     Raises:
-        ConfigError: a value is not acceptable; also from ``dataclasses.replace``.
+        ConfigError: A value is invalid. Also raised by ``dataclasses.replace``.
     """
 
     def __post_init__(self) -> None:
@@ -84,31 +84,31 @@ class Config(Options):
             object.__setattr__(self, "client_cert_auth", True)
         checks.validate(self)
 
-    # What several parts of the node derive from the flags.
+    # Derived values shared by several components.
 
     @property
     def client_tls(self) -> TlsSettings:
-        """The TLS settings of the clients' side."""
+        """The TLS settings for client connections."""
         return tls.settings(self, "", (*self.listen_client_urls, *self.listen_client_http_urls), self.data_path)
 
     @property
     def peer_tls(self) -> TlsSettings:
-        """The TLS settings of the members' side."""
+        """The TLS settings for peer connections."""
         return tls.settings(self, "peer-", self.listen_peer_urls, self.data_path)
 
     @property
     def has_own_peer_certificate(self) -> bool:
-        """Whether the flags say what this member shows to the others, so that no cluster has to sign for it."""
+        """Whether the flags provide a peer certificate, so that the cluster does not need to issue one."""
         return bool(self.peer_cert_file or self.peer_auto_tls)
 
     @property
     def data_path(self) -> Path:
-        """The data directory, ``<name>.etcd`` unless set."""
+        """The data directory. Defaults to ``<name>.etcd``."""
         return Path(self.data_dir or f"{self.name}.etcd")
 
     @property
     def wal_path(self) -> Path:
-        """The directory of the write-ahead log, ``member/wal`` of the data directory unless set."""
+        """The write-ahead log directory. Defaults to ``member/wal`` in the data directory."""
         return Path(self.wal_dir) if self.wal_dir else self.data_path / "member" / "wal"
 
     @property
@@ -118,7 +118,7 @@ class Config(Options):
 
     @property
     def progress_interval_seconds(self) -> float:
-        """How long a watch may be idle before it hears of the store's revision; 0 means the default, as in etcd."""
+        """The interval of progress notifications to idle watches. A flag value of 0 means the default, as in etcd."""
         return self.watch_progress_notify_interval or PROGRESS_INTERVAL_SECONDS
 
     @property
@@ -128,14 +128,14 @@ class Config(Options):
 
     @property
     def initial_members(self) -> dict[str, tuple[str, ...]]:
-        """Peer URLs by member name, as ``initial_cluster`` says; only this member if that is not set."""
+        """Peer URLs by member name, from ``initial_cluster``. Defaults to only this member."""
         if self.initial_cluster in ("", f"{DEFAULT_NAME}={DEFAULT_PEER_URL}"):
             return {self.name: self.initial_advertise_peer_urls}
         return parse_initial_cluster(self.initial_cluster)
 
     @property
     def auto_compaction_period_seconds(self) -> float:
-        """Periodic auto compaction: how much history is kept; 0 when off."""
+        """Seconds of history that periodic auto compaction retains, or 0 if disabled."""
         if self.auto_compaction_mode != "periodic":
             return 0.0
         retention = self.auto_compaction_retention
@@ -143,28 +143,28 @@ class Config(Options):
 
     @property
     def auto_compaction_revisions(self) -> int:
-        """Auto compaction by revision: how many are kept; 0 when off."""
+        """Number of revisions that revision-based auto compaction retains, or 0 if disabled."""
         return int(self.auto_compaction_retention) if self.auto_compaction_mode == "revision" else 0
 
     @property
     def compacts_under_pressure(self) -> bool:
-        """Whether history is compacted when space is short: under the policy ``auto``, unless the retention is 0."""
+        """Whether history is compacted when space runs low: with the ``auto`` policy, unless retention is set to 0."""
         is_zero = not (self.auto_compaction_period_seconds or self.auto_compaction_revisions)
         is_set = not isinstance(self.auto_compaction_retention, type(RETENTION_NOT_SET))
         return self.space_policy == "auto" and not (is_set and is_zero)
 
     @property
     def checkpoints_leases(self) -> bool:
-        """Whether leases are checkpointed: as the flags say, and otherwise under the space policy ``auto``."""
+        """Whether leases are checkpointed. Unless set by a flag, true with the ``auto`` space policy."""
         if self.lease_checkpoint is not None:
             return self.lease_checkpoint
         return self.lease_checkpoint_persist or self.space_policy == "auto"
 
     @property
     def peer_listen_urls(self) -> tuple[str, ...]:
-        """The URLs to bind for the other members.
+        """The peer URLs to bind.
 
-        A node on free client ports gets a free peer port too, unless one was given: several live beside each other.
+        With ephemeral client ports, the peer port also defaults to ephemeral, so that several nodes can share a host.
         """
         clients = [address_of(url) for url in self.listen_client_urls]
         if self.listen_peer_urls == (DEFAULT_PEER_URL,) and all(url.host and not url.port for url in clients):
@@ -172,10 +172,10 @@ class Config(Options):
         return self.listen_peer_urls
 
     def with_bound_peers(self, bound: Sequence[str]) -> Config:
-        """Return the configuration with the peer ports that were really bound in place of ports 0.
+        """Return the configuration with each peer port 0 replaced by the bound port.
 
         Args:
-            bound: the URLs that :attr:`peer_listen_urls` became.
+            bound: The URLs that were bound for :attr:`peer_listen_urls`.
         """
         if not any(url.endswith(":0") for url in self.peer_listen_urls):
             return self
@@ -191,9 +191,9 @@ class Config(Options):
         )
 
     def advertised_client_urls(self, bound: Sequence[str]) -> tuple[str, ...]:
-        """Return the client URLs to publish, given the URLs the listener really has.
+        """Return the client URLs to advertise, given the bound URLs.
 
-        Without ``advertise_client_urls`` these are the bound ones; an advertised port 0 becomes the bound port.
+        Defaults to the bound URLs. An advertised port 0 is replaced by the bound port.
         """
         if not self.advertise_client_urls:
             return tuple(bound)
@@ -204,15 +204,15 @@ class Config(Options):
 
     @classmethod
     def load(cls, argv: Sequence[str], environ: Mapping[str, str]) -> Config:
-        """Build the configuration of a process.
+        """Load the configuration from a command line and an environment.
 
         Args:
-            argv: command line arguments without the program's name.
-            environ: environment variables.
+            argv: The command-line arguments without the program name.
+            environ: The environment variables.
 
         Raises:
-            UsageError: the command line cannot be read (exit code 2 in etcd).
-            ConfigError: a value is refused, or sources contradict each other (exit code 1).
+            UsageError: The command line cannot be parsed (exit code 2 in etcd).
+            ConfigError: A value is invalid, or sources conflict (exit code 1).
         """
         values, notices = sources.read(argv, environ)
         config = cls(**values)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""What the node refuses of its flags, by etcd's rules: values by themselves, and against each other."""
+"""Validation of flag values, individually and in combination, following etcd's rules."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from kvserver.errors import ConfigError
 from kvserver.security.settings import VERSIONS
 
 ELECTION_TIMEOUT_MS_MAX = 50_000
-"""Longest election timeout that etcd accepts: beyond it no cluster gets over a failure in useful time."""
+"""The longest election timeout that etcd accepts. Beyond it, failover takes too long to be useful."""
 QUOTA_BYTES_RECOMMENDED_MAX = 8 << 30
 REQUEST_BYTES_RECOMMENDED_MAX = 10 << 20
 BACKUP_INTERVAL_SECONDS_MIN = 1.0
 
 
 def validate(config: Options) -> None:
-    """Check values against each other and against what this version can do."""
+    """Check that the values are consistent and supported by this version."""
     for spec in fields(config):
         flag = cast("Flag[object] | None", spec.metadata.get("flag"))
         if flag is None:
             continue
         value, name = getattr(config, spec.name), spec.name.replace("_", "-")
         expected = str if isinstance(spec.default, str) else type(spec.default)
-        if spec.default is None:  # a switch whose default depends on other flags
+        if spec.default is None:  # a boolean whose default depends on other flags
             expected = bool
         if type(value) not in (expected, type(spec.default)) and not (expected is float and type(value) is int):
             raise ConfigError(f"--{name} must be given as {expected.__name__}, not {type(value).__name__} ({value!r})")
@@ -62,7 +62,7 @@ def validate(config: Options) -> None:
 
 
 def notices(config: Options) -> list[str]:
-    """Return what an operator should know of sizes that are allowed, but unusual."""
+    """Return warnings about sizes that are allowed but above the recommended maximum."""
     found = []
     if config.quota_backend_bytes > QUOTA_BYTES_RECOMMENDED_MAX:
         found.append("--quota-backend-bytes is more than the recommended maximum of 8 GiB")
@@ -72,7 +72,7 @@ def notices(config: Options) -> list[str]:
 
 
 def _check_text(name: str, value: object) -> None:
-    """Refuse what is not Unicode, as arguments that are not UTF-8 come; only a path may be any bytes."""
+    """Reject values that are not valid UTF-8. Only paths may contain arbitrary bytes."""
     if name.endswith(("-dir", "-file")) or name == "log-outputs":
         return
     for text in value if isinstance(value, tuple) else (value,):
@@ -179,7 +179,7 @@ def _check_compaction(config: Options) -> None:
 
 
 def _check_cluster(config: Options) -> None:
-    """Check the form only: whether these flags found a cluster, or fit one, is asked when there is no log yet."""
+    """Check syntax only. Whether the flags match a cluster is checked at bootstrap, when there is no WAL yet."""
     try:
         parse_initial_cluster(config.initial_cluster)
     except ValueError as error:

@@ -1,6 +1,6 @@
-"""How a flag of the node is read from text and described: parsers of values, and the flags that change nothing.
+"""Flag descriptors, value parsers, and the list of etcd flags that are ignored.
 
-:mod:`kvserver.config` declares the flags with this, and reads them from their sources.
+:mod:`kvserver.config` uses these to declare the flags and read them from their sources.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from kvserver.errors import ConfigError
 T = TypeVar("T")
 
 Given = dict[str, tuple[str, str]]
-"""Values as text by flag name, each with how the operator wrote it (``--name``, ``ETCD_NAME``, ``file: name``)."""
+"""Maps a flag name to its raw value and its source (``--name``, ``ETCD_NAME``, ``file: name``)."""
 
 
 class UsageError(ConfigError):
-    """The command line itself is wrong (unknown flag, unreadable value); tools rely on exit code 2 for it."""
+    """The command line cannot be parsed (unknown flag or malformed value). Tools rely on exit code 2 for this."""
 
 
-# Reading of values: each takes the text and returns the value, or raises ValueError with what is expected.
+# Value parsers. Each takes a string and returns the value, or raises ValueError saying what was expected.
 
 TRUE = frozenset(("1", "t", "T", "true", "TRUE", "True"))
 FALSE = frozenset(("0", "f", "F", "false", "FALSE", "False"))
@@ -34,7 +34,7 @@ _UNIT_SECONDS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "
 
 
 def parse_bool(text: str) -> bool:
-    """Read a boolean as Go's ``strconv.ParseBool`` does."""
+    """Parse a boolean like Go's ``strconv.ParseBool``."""
     if text in TRUE:
         return True
     if text in FALSE:
@@ -43,7 +43,7 @@ def parse_bool(text: str) -> bool:
 
 
 def parse_unsigned(text: str) -> int:
-    """Read a non-negative integer, decimal or with a 0x/0o/0b prefix."""
+    """Parse a non-negative integer, decimal or with a 0x/0o/0b prefix."""
     try:
         number = int(text) if text.isdecimal() else int(text, 0)
     except ValueError:
@@ -54,7 +54,7 @@ def parse_unsigned(text: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Read a duration as Go writes it (``5s``, ``2h45m``, ``100ms``) into seconds.
+    """Parse a Go duration (``5s``, ``2h45m``, ``100ms``) into seconds.
 
     >>> parse_duration("1h1m1.5s")
     3661.5
@@ -73,12 +73,12 @@ def parse_duration(text: str) -> float:
 
 
 def parse_text(text: str) -> str:
-    """Take a text as it is."""
+    """Return the string unchanged."""
     return text
 
 
 def parse_words(text: str) -> tuple[str, ...]:
-    """Read a comma separated list; sorted, each once."""
+    """Parse a comma-separated list into a sorted tuple without duplicates."""
     return tuple(sorted({word.strip() for word in text.split(",")} - {""}))
 
 
@@ -92,7 +92,7 @@ def one_of(*choices: str) -> Callable[[str], str]:
 
 
 def level_of(*levels: str) -> Callable[[str], str]:
-    """Return a parser of log levels, which etcd takes in either case and under some more names."""
+    """Return a log level parser. Like etcd, it ignores case and accepts a few synonyms."""
     synonyms = {"": "info", "warning": "warn", "dpanic": "panic"}
     return lambda text: one_of(*levels)(synonyms.get(text.lower(), text.lower()))
 
@@ -107,7 +107,7 @@ def _split_host_port(url: SplitResult, text: str) -> tuple[str, int]:
 
 
 def parse_url(text: str) -> str:
-    """Check one URL by etcd's rules; return it without blanks around it."""
+    """Validate a URL by etcd's rules and return it without surrounding whitespace."""
     text = text.strip()
     url = urlsplit(text)
     if url.scheme not in ("http", "https", "unix", "unixs"):
@@ -128,15 +128,15 @@ def parse_url(text: str) -> str:
 
 
 def parse_urls(text: str) -> tuple[str, ...]:
-    """Read a comma separated list of URLs; sorted, each once."""
+    """Parse a comma-separated list of URLs into a sorted tuple without duplicates."""
     return tuple(sorted({parse_url(word) for word in text.split(",")})) if text.strip() else ()
 
 
 def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
-    """Read ``name=url,name=url``; a name may stand several times.
+    """Parse ``name=url,name=url``. A name may appear several times.
 
     Raises:
-        ValueError: not of that form.
+        ValueError: The string is malformed.
     """
     members: dict[str, tuple[str, ...]] = {}
     for word in filter(None, (word.strip() for word in text.split(","))):
@@ -148,7 +148,7 @@ def parse_initial_cluster(text: str) -> dict[str, tuple[str, ...]]:
 
 
 class Address(NamedTuple):
-    """Where a URL points: a TCP host and port, or the path of a unix socket."""
+    """The target of a URL: a TCP host and port, or the path of a Unix socket."""
 
     host: str
     port: int
@@ -170,12 +170,12 @@ def address_of(url: str) -> Address:
 
 
 LOG_STREAMS = {"default": "stderr", "stderr": "stderr", "systemd/journal": "stderr", "stdout": "stdout"}
-"""The words of ``--log-outputs`` that are no files, each with its stream."""
+"""Maps the special values of ``--log-outputs`` to their streams. Any other value is a file."""
 
 STREAMS_UNLIMITED = 2**32 - 1
-"""etcd's default of ``--max-concurrent-streams``: none is announced to clients."""
+"""etcd's default for ``--max-concurrent-streams``: no limit is advertised to clients."""
 
-# The flags. One Flag stands in the metadata of each field; the field's name is the flag's with underscores.
+# Flags. Each dataclass field carries a Flag in its metadata and is named after it, with underscores.
 
 MEMBER, CLUSTERING, SECURITY, AUTH, MONITORING, LOGGING, CORRUPTION, OURS = (
     "Member",
@@ -191,7 +191,7 @@ MEMBER, CLUSTERING, SECURITY, AUTH, MONITORING, LOGGING, CORRUPTION, OURS = (
 
 @dataclass(frozen=True, slots=True)
 class Flag(Generic[T]):
-    """How one flag is read and described."""
+    """The parser and help text of one flag."""
 
     parse: Callable[[str], T]
     section: str
@@ -199,13 +199,13 @@ class Flag(Generic[T]):
     shown_default: str | None = None
     aliases: tuple[str, ...] = ()
     refusal: str = ""
-    """Why a value other than the default is refused by this version; empty: it works."""
+    """Why this version rejects non-default values. Empty if the flag is supported."""
     idle: str = ""
-    """Why the flag changes nothing in this version; empty: it does."""
+    """Why the flag has no effect in this version. Empty if it has one."""
 
     @property
     def is_bool(self) -> bool:
-        """Return whether the flag may stand without a value."""
+        """Whether the flag can be given without a value."""
         return self.parse is parse_bool
 
 
@@ -220,7 +220,7 @@ def flag(
     refusal: str = "",
     idle: str = "",
 ) -> T:
-    """Declare a field of the configuration that is a flag; see :class:`Flag`."""
+    """Declare a configuration field that is backed by a :class:`Flag`."""
     described = Flag(parse, section, help, shown, aliases, refusal, idle)
     return field(default=default, metadata={"flag": described})
 
@@ -253,8 +253,9 @@ IGNORED: dict[str, str] = {
     **dict.fromkeys(_IGNORED_TEXT.split(), "text"),
     **dict.fromkeys(_IGNORED_BOOL.split(), "bool"),
 }
-"""Flags of etcd that change nothing here, by the kind of their value: accepted with a notice, so that an existing
-command line keeps working."""
+"""etcd flags that have no effect here, mapped to their value type. They are accepted with a warning, so that existing
+command lines keep working.
+"""
 
 FEATURE_GATES: dict[str, str] = {
     "InitialCorruptCheck": "initial-corrupt-check",
@@ -274,12 +275,11 @@ FEATURE_GATES: dict[str, str] = {
         "",
     ),
 }
-"""The features that ``--feature-gates`` names, each with the flag that it stands for; empty: it changes nothing
-here."""
+"""Maps each feature in ``--feature-gates`` to its equivalent flag, or to "" if it has no effect here."""
 
 
 def parse_feature_gates(text: str) -> dict[str, str]:
-    """Read ``Feature=true,Other=false`` into texts by feature.
+    """Parse ``Feature=true,Other=false`` into a mapping from feature to raw value.
 
     >>> parse_feature_gates("InitialCorruptCheck=true")
     {'InitialCorruptCheck': 'true'}

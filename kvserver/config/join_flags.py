@@ -1,4 +1,4 @@
-"""The flags of ``--join``: the defaults that it changes, and what is refused beside it."""
+"""Defaults and validation for ``--join`` and its related flags."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kvserver.errors import ConfigError
 CLIENT_PORT, PEER_PORT = 2379, 2380
 
 CLUSTER_FOLDER = "member/cluster"
-"""What ``kvserver.cluster`` keeps below the data directory; not there unless tokens are used."""
+"""The subdirectory of the data directory used by ``kvserver.cluster``. Exists only if join tokens are used."""
 
 _HOST_NAME = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}")
 
 
 def join_url(word: str) -> str:
-    """Return the peer URL that one address of ``--join`` stands for.
+    """Return the peer URL for one ``--join`` address.
 
     Raises:
-        ConfigError: it is no address.
+        ConfigError: The address is invalid.
     """
     place = word.removeprefix("https://").removeprefix("http://")
     if ":" in place and _ip_of(place):
@@ -39,21 +39,21 @@ def join_url(word: str) -> str:
 
 
 def listen_defaults(join: str, port: int) -> dict[str, str]:
-    """Return where to listen, by flag: with TLS on all addresses, unless the whole cluster is on this machine."""
+    """Return the default listen URLs by flag: TLS on all interfaces, or on loopback if the cluster is local."""
     hosts = {address_of(join_url(word)).host for word in parse_words(join)}
     host = "127.0.0.1" if hosts <= {"127.0.0.1", "localhost"} else "[::1]" if hosts == {"::1"} else "0.0.0.0"
     return {"listen-client-urls": f"https://{host}:{port}", "listen-peer-urls": f"https://{host}:{port + 1}"}
 
 
 def founders_expected(config: Options) -> int:
-    """Return how many machines found the cluster; 0 if these flags can only join one."""
+    """Return the number of machines that bootstrap the cluster, or 0 if these flags only allow joining."""
     hosts = [address_of(join_url(word)).host for word in config.join]
     is_one_name = len(hosts) == 1 and hosts != ["localhost"] and not _ip_of(hosts[0])
     return config.cluster_size or (0 if is_one_name or len(hosts) % 2 == 0 else len(hosts))
 
 
 def check(config: Options) -> None:
-    """Check the flags of joining against each other and against etcd's."""
+    """Check that the join flags are consistent with each other and with etcd's flags."""
     if config.token_file.startswith("kvjoin1."):
         raise ConfigError("--token-file takes the path of a file, not the token itself")
     if not config.join:
@@ -63,10 +63,10 @@ def check(config: Options) -> None:
     if len({join_url(word) for word in config.join}) < len(config.join):
         raise ConfigError(f"--join={','.join(config.join)} names an address twice")
     if not config.token_file:
-        raise ConfigError("--join needs --token-file; make the file once with: kvserver token create > join.token")
+        raise ConfigError("--join needs --token-file; create the file once with: kvserver token create > join.token")
     for name in ("initial_cluster", "initial_cluster_state", "initial_cluster_token"):
         if getattr(config, name) != Options.__dataclass_fields__[name].default:
-            raise ConfigError(f"--join and --{name.replace('_', '-')} both say how to find the cluster: give one")
+            raise ConfigError(f"--join and --{name.replace('_', '-')} are mutually exclusive: use only one")
     if config.cluster_size and config.cluster_size % 2 == 0:
         raise ConfigError(f"--cluster-size={config.cluster_size}: expected an odd number, such as 3 or 5")
     for url in (*config.listen_peer_urls, *config.initial_advertise_peer_urls):

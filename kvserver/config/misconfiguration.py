@@ -1,8 +1,8 @@
-"""Settings that name another place than the operator meant, and members that have their data there already.
+"""Handle misparsed paths without losing the data that a member already stored there.
 
-Releases up to 0.2.0 read ``data-dir: 0123`` in YAML as ``83``. And ``docker --env-file`` passes the quotation marks of
-``ETCD_DATA_DIR="/data"`` on, which gives a path below a folder named ``"``. Neither happens to a new member. One with
-files in such a place goes on with them: in the right place it would start empty.
+Releases up to 0.2.0 parsed ``data-dir: 0123`` in YAML as ``83``. ``docker --env-file`` keeps the quotes in
+``ETCD_DATA_DIR="/data"``, giving a path under a directory named ``"``. New members are protected from both. A member
+with files at such a path keeps using them, because it would start empty at the intended path.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from kvserver.errors import ConfigError
 
 _QUOTES = ('"', "'")
 _FOLDERS = ("data-dir", "wal-dir", "backup-dir")
-"""Those that the node makes; a wrong path of anything else is not found."""
+"""Directories that the node creates. Any other wrong path simply fails as not found."""
 
 
 def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[str]) -> Given:
-    """Return the values, with the misread ones under which the member has files.
+    """Return the values, substituting a misparsed value if the member has files under it.
 
     Args:
-        given: as they are written.
-        formerly: what releases up to 0.2.0 made of those that they read otherwise.
-        notices: gets what the operator should be told.
+        given: The values as written.
+        formerly: The values that releases up to 0.2.0 parsed differently.
+        notices: Collects warnings for the operator.
 
     Raises:
-        ConfigError: a folder that holds nothing yet has quotation marks around its path.
+        ConfigError: The path of a directory that is not in use yet is wrapped in quotes.
     """
     found = dict(given)
     for name, (text, where) in given.items():
@@ -60,7 +60,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
 
 
 def _place(given: Given, name: str, text: str) -> str:
-    """Return the path that a setting stands for with this value; empty if it stands for none."""
+    """Return the path implied by a setting with this value, or "" if there is none."""
     if name == "name":
         return "" if given.get("data-dir", ("", ""))[0] else f"{text}.etcd"
     return text if name.endswith(("-dir", "-file")) else ""
@@ -74,5 +74,5 @@ def _in_use(given: Given, name: str, text: str) -> bool:
         if name in ("name", "data-dir"):
             return Path(place, "member").is_dir()
         return Path(place).is_file() or any(Path(place).glob("*"))
-    except OSError:  # what this process cannot look at, it cannot go on with; whoever opens the place says why
+    except OSError:  # an inaccessible path cannot be reused; opening it reports the error later
         return False

@@ -1,4 +1,4 @@
-"""The node's flags: name, reading of the value, default and help text of each, in one place."""
+"""All node flags with their names, parsers, defaults and help texts."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ SPACE_POLICIES = ("auto", "etcd")
 
 
 class _NotSet(str):
-    """A default that can be told from the same text given explicitly."""
+    """A default that is distinguishable from the same string passed explicitly."""
 
 
 RETENTION_NOT_SET: str = _NotSet("0")
 
 
-# Only ``Config`` is ever made, and gets its methods from its own decorator; with so many fields they take a while.
+# Only ``Config`` is instantiated, and it generates its own methods. With this many fields, that is slow to do twice.
 @dataclass(frozen=True, slots=True, kw_only=True, init=False, repr=False, eq=False)
 class Options:
-    """The values of all flags, unchecked; :class:`~kvserver.config.Config` has their description."""
+    """The unvalidated values of all flags. See :class:`~kvserver.config.Config`."""
 
     name: str = flag(DEFAULT_NAME, parse_text, MEMBER, "Human-readable name for this member.")
     data_dir: str = flag("", parse_text, MEMBER, "Path to the data directory.", shown="${name}.etcd")
@@ -77,7 +77,7 @@ class Options:
         (),
         parse_urls,
         MEMBER,
-        "List of URLs to listen on for HTTP clients only; gRPC then has the client URLs for itself.",
+        "List of URLs to listen on for HTTP client traffic. If set, the client URLs serve only gRPC.",
     )
     max_snapshots: int = flag(
         5,
@@ -100,19 +100,19 @@ class Options:
         0,
         parse_unsigned,
         MEMBER,
-        "Memory that the process may use (0 is the lowest of cgroup limit, RLIMIT_AS and physical memory).",
+        "Memory budget of the process (0 is the lowest of cgroup limit, RLIMIT_AS and physical memory).",
     )
     space_policy: str = flag(
         "auto",
         one_of(*SPACE_POLICIES),
         MEMBER,
-        "When the store fills up: 'auto' compacts, keeps a reserve and recovers by itself; 'etcd' stops writes.",
+        "Behavior when the store fills up: 'auto' compacts, keeps a reserve and recovers; 'etcd' stops writes.",
     )
     lease_checkpoint: bool | None = flag(
         None,
         parse_bool,
         MEMBER,
-        "Log the remaining time of leases, so that restarts and elections do not reset it.",
+        "Checkpoint the remaining TTL of leases, so that restarts and elections do not reset it.",
         shown="on with --space-policy=auto",
         aliases=("experimental-enable-lease-checkpoint",),
     )
@@ -142,7 +142,7 @@ class Options:
         7200.0, parse_duration, MEMBER, "Interval of server-to-client pings on idle connections (0: none).", shown="2h"
     )
     grpc_keepalive_timeout: float = flag(
-        20.0, parse_duration, MEMBER, "How long to wait for the answer to such a ping (0: for ever).", shown="20s"
+        20.0, parse_duration, MEMBER, "Time to wait for a keepalive ping response (0: no limit).", shown="20s"
     )
     socket_reuse_port: bool = flag(
         False, parse_bool, MEMBER, "Set SO_REUSEPORT on listeners, allowing rebinding of a port already in use."
@@ -171,7 +171,7 @@ class Options:
         "",
         parse_text,
         CLUSTERING,
-        "Snapshot file of kvserver or etcd that a new cluster begins with; all founding members need the same one.",
+        "kvserver or etcd snapshot to bootstrap a new cluster from; all initial members need the same file.",
     )
     advertise_client_urls: tuple[str, ...] = flag(
         (),
@@ -210,7 +210,7 @@ class Options:
         limits.LEARNERS_MAX,
         parse_unsigned,
         CLUSTERING,
-        "Number of learners that the cluster may have.",
+        "Maximum number of learners in the cluster.",
         aliases=("experimental-max-learners",),
     )
     force_new_cluster: bool = flag(
@@ -233,11 +233,11 @@ class Options:
         "",
         parse_text,
         SECURITY,
-        "Path to the client server TLS trusted CA cert file; clients need a certificate of it then.",
+        "Path to the client server TLS trusted CA cert file; clients must then present a cert signed by it.",
         aliases=("ca-file",),
     )
     client_cert_auth: bool = flag(
-        False, parse_bool, SECURITY, "Enable client cert authentication; --trusted-ca-file alone does that too."
+        False, parse_bool, SECURITY, "Enable client cert authentication; implied by --trusted-ca-file."
     )
     client_crl_file: str = flag("", parse_text, SECURITY, "Path to the client certificate revocation list file.")
     client_cert_allowed_cn: str = flag(
@@ -251,7 +251,7 @@ class Options:
     )
     client_key_file: str = flag("", parse_text, SECURITY, "Path to the client key file that --console uses.")
     auto_tls: bool = flag(
-        False, parse_bool, SECURITY, "Client TLS using generated certificates: encryption without identity."
+        False, parse_bool, SECURITY, "Client TLS using generated certificates (encryption without authentication)."
     )
     peer_cert_file: str = flag("", parse_text, SECURITY, "Path to the peer server TLS cert file.")
     peer_key_file: str = flag("", parse_text, SECURITY, "Path to the peer server TLS key file.")
@@ -259,14 +259,14 @@ class Options:
         "",
         parse_text,
         SECURITY,
-        "Path to the peer server TLS trusted CA file; members need a certificate of it then.",
+        "Path to the peer server TLS trusted CA file; peers must then present a cert signed by it.",
         aliases=("peer-ca-file",),
     )
     peer_client_cert_auth: bool = flag(
         False,
         parse_bool,
         SECURITY,
-        "Enable peer client cert authentication; --peer-trusted-ca-file alone does that too.",
+        "Enable peer client cert authentication; implied by --peer-trusted-ca-file.",
     )
     peer_crl_file: str = flag("", parse_text, SECURITY, "Path to the peer certificate revocation list file.")
     peer_cert_allowed_cn: str = flag(
@@ -280,17 +280,17 @@ class Options:
     )
     peer_client_key_file: str = flag("", parse_text, SECURITY, "Path to an explicit peer client TLS key file.")
     peer_auto_tls: bool = flag(
-        False, parse_bool, SECURITY, "Peer TLS using generated certificates: encryption without identity."
+        False, parse_bool, SECURITY, "Peer TLS using generated certificates (encryption without authentication)."
     )
     peer_skip_client_san_verification: bool = flag(
         False,
         parse_bool,
         SECURITY,
-        "Skip the check that a member's certificate is for the address that it connects from.",
+        "Skip verifying that a peer's certificate matches the address it connects from.",
         aliases=("experimental-peer-skip-client-san-verification",),
     )
     self_signed_cert_validity: int = flag(
-        1, parse_unsigned, SECURITY, "Years that generated certificates are valid; they are renewed in time."
+        1, parse_unsigned, SECURITY, "Validity in years of generated certificates; they are renewed automatically."
     )
     tls_min_version: str = flag(
         "TLS1.2",
@@ -314,8 +314,8 @@ class Options:
         ("*",),
         parse_words,
         SECURITY,
-        "Comma-separated whitelist of origins for CORS (empty or * means allow all). "
-        "Pages of other origins can make no calls.",
+        "Comma-separated whitelist of origins for CORS (empty or * means allow all). Requests from other "
+        "origins are rejected.",
     )
     host_whitelist: tuple[str, ...] = flag(
         ("*",), parse_words, SECURITY, "Acceptable hostnames of HTTP client requests (empty or * means allow all)."
@@ -328,13 +328,13 @@ class Options:
         "Specify a v3 authentication token type and its options ('simple' or 'jwt').",
     )
     bcrypt_cost: int = flag(10, parse_unsigned, AUTH, "Cost of hashing passwords with bcrypt, 4 to 31.")
-    auth_token_ttl: int = flag(300, parse_unsigned, AUTH, "Time (in seconds) a simple token lives.")
+    auth_token_ttl: int = flag(300, parse_unsigned, AUTH, "Lifetime (in seconds) of a simple auth token.")
 
     metrics: str = flag(
         "basic",
         one_of("basic", "extensive"),
         MONITORING,
-        "Detail of metrics; extensive adds histograms of how long gRPC calls take.",
+        "Level of detail for metrics; 'extensive' adds gRPC latency histograms.",
     )
     listen_metrics_urls: tuple[str, ...] = flag(
         (), parse_urls, MONITORING, "List of URLs to listen on for the metrics and health endpoints."
@@ -351,7 +351,7 @@ class Options:
         SLOW_REQUEST_SECONDS,
         parse_duration,
         MONITORING,
-        "Warn when a unary request takes longer than this, and say where the time went; 0 stands for the default.",
+        "Warn, with a timing breakdown, when a unary request takes longer than this (0: the default).",
         shown="300ms",
         aliases=("experimental-warning-unary-request-duration",),
     )
@@ -371,10 +371,13 @@ class Options:
         "",
         one_of("", "json", "console"),
         LOGGING,
-        "Log lines as json, or as console for people (empty: console on a terminal, json elsewhere).",
+        "Log format, 'json' or 'console' (empty: console on a terminal, json elsewhere).",
     )
     log_outputs: tuple[str, ...] = flag(
-        ("default",), parse_words, LOGGING, "Where to log: default, stderr, stdout, or paths; comma separated."
+        ("default",),
+        parse_words,
+        LOGGING,
+        "Comma-separated list of log targets: default, stderr, stdout or file paths.",
     )
 
     initial_corrupt_check: bool = flag(
@@ -388,7 +391,7 @@ class Options:
         0.0,
         parse_duration,
         CORRUPTION,
-        "Interval of comparing hashes with the other members (0: never).",
+        "Interval between hash comparisons with the other members (0: disabled).",
         shown="0s",
         aliases=("experimental-corrupt-check-time",),
     )
@@ -403,7 +406,7 @@ class Options:
         60.0,
         parse_duration,
         CORRUPTION,
-        "Interval of those comparisons.",
+        "Interval between compact hash checks.",
         shown="1m",
         aliases=("experimental-compact-hash-check-time",),
     )
@@ -411,29 +414,33 @@ class Options:
         (),
         parse_words,
         OURS,
-        "Peer addresses of the machines, HOST or HOST:PORT: founds their cluster, joins it or comes back, with TLS.",
+        "Peer addresses (HOST or HOST:PORT) of the cluster to bootstrap, join or rejoin, with TLS.",
     )
-    token_file: str = flag("", parse_text, OURS, "File with what 'kvserver token create' printed; for --join.")
+    token_file: str = flag(
+        "", parse_text, OURS, "Path to the join token from 'kvserver token create'; required by --join."
+    )
     cluster_size: int = flag(
-        0, parse_unsigned, OURS, "Number of machines that found the cluster, where --join is one DNS name for all."
+        0, parse_unsigned, OURS, "Number of initial members, when --join is a single DNS name for all of them."
     )
     replace_after: float = flag(
-        300.0, parse_duration, OURS, "Silence of a voter after which a spare takes its place (0: never).", shown="5m"
+        300.0,
+        parse_duration,
+        OURS,
+        "Replace a voter with a spare after it is unreachable for this long (0: never).",
+        shown="5m",
     )
     tls_san: tuple[str, ...] = flag(
-        (), parse_words, OURS, "Further names and addresses for the certificate that the cluster signs for this member."
+        (), parse_words, OURS, "Extra host names and IP addresses for this member's cluster-issued certificate."
     )
     cert_dir: str = flag(
-        "", parse_text, OURS, "Folder that 'kvserver cert member' wrote: sets the certificate files of both sides."
+        "", parse_text, OURS, "Directory written by 'kvserver cert member'; sets the client and peer TLS files."
     )
-    backup_dir: str = flag("", parse_text, OURS, "Directory for scheduled backups of this member; empty for none.")
-    backup_interval: float = flag(21_600.0, parse_duration, OURS, "Time from one backup to the next.", shown="6h")
+    backup_dir: str = flag("", parse_text, OURS, "Directory for this member's scheduled backups (empty: disabled).")
+    backup_interval: float = flag(21_600.0, parse_duration, OURS, "Interval between scheduled backups.", shown="6h")
     backup_keep: int = flag(8, parse_unsigned, OURS, "Number of backups to keep.")
-    console: bool = flag(
-        False, parse_bool, OURS, "Serve a web page that shows the cluster, in a process of its own; see kvctl console."
-    )
+    console: bool = flag(False, parse_bool, OURS, "Serve the web console in a separate process; see kvctl console.")
     console_listen: str = flag(
-        "", parse_text, OURS, "Where the console listens.", shown="127.0.0.1:8379, or a free port"
+        "", parse_text, OURS, "Listen address of the web console.", shown="127.0.0.1:8379, or a free port"
     )
     unsafe_no_fsync: bool = flag(
         False,
@@ -444,7 +451,7 @@ class Options:
     )
 
     notices: tuple[str, ...] = field(default=(), compare=False, repr=False)
-    """What the operator should read in the log: flags without effect, shadowed variables, unusual sizes."""
+    """Warnings to log at startup: flags without effect, shadowed variables, unusual sizes."""
 
 
 FLAGS: dict[str, tuple[str, Flag[object]]] = {}

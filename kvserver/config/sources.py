@@ -1,6 +1,6 @@
-"""Where an operator writes values: the command line, the environment, a YAML file.
+"""Configuration sources: the command line, the environment and a YAML file.
 
-Everything is read as text by the flag's name, with a word on where it stood, and only then as values.
+Each source is first read as raw strings keyed by flag name, with their origin. Values are parsed afterwards.
 """
 
 from __future__ import annotations
@@ -28,33 +28,33 @@ from kvserver.errors import ConfigError
 ENVIRONMENT_PREFIXES = ("ETCD_", "KVSERVER_")
 FEATURE_GATES_FLAG = "feature-gates"
 PORT_FLAG = "port"
-"""Stands for several flags. It has no variable: Kubernetes sets ``ETCD_PORT`` where a Service is named etcd."""
+"""Shorthand for several flags. It has no variable, because Kubernetes sets ``ETCD_PORT`` for a Service named etcd."""
 _ACTIONS = {"config-file": "text", PORT_FLAG: "text", "version": "bool", "help": "bool", "h": "bool"}
 
 
 def nearest(name: str, names: Iterable[str]) -> str:
-    """Return `` (did you mean ...?)`` for the name most like a wrong one, or nothing."""
+    """Return `` (did you mean ...?)`` with the closest matching name, or ""."""
     found = difflib.get_close_matches(name, list(names), n=1, cutoff=0.6)
     return f" (did you mean --{found[0]}?)" if found else ""
 
 
 def read(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[dict[str, object], list[str]]:
-    """Return what an operator has set, by the fields of the configuration, and what to tell them about it.
+    """Return the configured values by field name, and warnings for the operator.
 
     Args:
-        argv: command line arguments without the program's name.
-        environ: environment variables.
+        argv: The command-line arguments without the program name.
+        environ: The environment variables.
 
     Raises:
-        UsageError: the command line cannot be read.
-        ConfigError: a value cannot be read, or sources contradict each other.
+        UsageError: The command line cannot be parsed.
+        ConfigError: A value cannot be parsed, or sources conflict.
     """
     given, notices = read_texts(argv, environ)
     return _parse(given, notices), notices
 
 
 def read_texts(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[Given, list[str]]:
-    """Return what counts of all sources, still as text, and notices; arguments and errors are those of :func:`read`."""
+    """Like :func:`read`, but return the effective values as unparsed strings."""
     given = read_arguments(argv)
     from_environment, notices = _read_environment(environ, given)
     path = given.get("config-file", from_environment.get("config-file", (None, "")))[0]
@@ -76,10 +76,10 @@ def _known_flags() -> list[str]:
 
 
 def read_arguments(argv: Sequence[str]) -> Given:
-    """Return the flags of a command line.
+    """Return the flags on a command line.
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: The command line cannot be parsed.
     """
     given: Given = {}
     words = list(argv)
@@ -142,7 +142,7 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
                 if name in found and found[name][0] != value:
                     notices.append(f"{found[name][1]} is overridden by {variable}")
                 found[name] = (value, variable)
-    if not {"join", "token-file"} <= {*found, *given}:  # scripts around etcd have variables of their own by these names
+    if not {"join", "token-file"} <= {*found, *given}:  # etcd wrapper scripts use these names for their own variables
         for name in ("join", "token-file", "cluster-size", "replace-after", "tls-san"):
             if name in found and found[name][1].startswith("ETCD_"):
                 notices.append(f"{found.pop(name)[1]} has no effect without both --join and --token-file")
@@ -150,8 +150,8 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
 
 
 def _read_file(path: str) -> tuple[Given, dict[str, str]]:
-    """Return a file's values, and what releases up to 0.2.0 made of those that they read otherwise."""
-    from kvserver.config import yaml_file  # most nodes have no such file, and start sooner without its library
+    """Return a file's values, and those that releases up to 0.2.0 parsed differently."""
+    from kvserver.config import yaml_file  # lazy import: most nodes have no configuration file
 
     given: Given = {}
     formerly: dict[str, str] = {}
@@ -171,7 +171,7 @@ def _joins(given: Given) -> bool:
 
 
 def _with_port(given: Given) -> Given:
-    """Return the values with those that ``--port`` stands for; a flag of its own counts more."""
+    """Expand ``--port`` into the flags that it implies. Explicit flags take precedence."""
     if PORT_FLAG not in given:
         return given
     text, where = given[PORT_FLAG]
@@ -181,9 +181,7 @@ def _with_port(given: Given) -> Given:
             f'invalid value "{text}" for {where}: expected a port from 1 to 65534; members use the next one'
         )
     if "listen-client-urls" in given:
-        raise ConfigError(
-            f"{where} and {given['listen-client-urls'][1]} both say where clients connect: give one of them"
-        )
+        raise ConfigError(f"{where} and {given['listen-client-urls'][1]} both set the client address: use only one")
     clients, peers = f"http://localhost:{port}", f"http://localhost:{port + 1}"
     meant = {
         "listen-client-urls": clients,
@@ -198,7 +196,7 @@ def _with_port(given: Given) -> Given:
 
 
 def _with_features(given: Given, notices: list[str]) -> Given:
-    """Return the values with those that ``--feature-gates`` stands for; a flag of its own counts more."""
+    """Expand ``--feature-gates`` into the equivalent flags. Explicit flags take precedence."""
     if FEATURE_GATES_FLAG not in given:
         return given
     text, where = given[FEATURE_GATES_FLAG]
@@ -217,7 +215,7 @@ def _with_features(given: Given, notices: list[str]) -> Given:
 
 
 def _parse(given: Given, notices: list[str]) -> dict[str, object]:
-    """Return the values by the fields of the configuration; adds what the operator should be told to the notices."""
+    """Parse the values and return them by field name. Warnings are appended to ``notices``."""
     given = _with_features(given, notices)
     values: dict[str, object] = {}
     written: dict[str, str] = {}
@@ -228,7 +226,7 @@ def _parse(given: Given, notices: list[str]) -> dict[str, object]:
             notices.append(f"{where} has no effect in kvserver and is ignored")
             continue
         if name == FEATURE_GATES_FLAG:
-            continue  # taken apart before
+            continue  # expanded above
         field_name, flag = FLAGS[name]
         try:
             value = flag.parse(text)
@@ -242,7 +240,7 @@ def _parse(given: Given, notices: list[str]) -> dict[str, object]:
         values[field_name], written[field_name] = value, where
         if flag.idle and value != Options.__dataclass_fields__[field_name].default:
             notices.append(f"{where} has no effect in this version: {flag.idle}")
-    if _joins(given):  # what it advertises is known once it has found its cluster
+    if _joins(given):  # the advertised URLs are determined once the cluster is found
         defaults = listen_defaults(given["join"][0], CLIENT_PORT)
         return {**{FLAGS[name][0]: (url,) for name, url in defaults.items()}, **values}
     if "listen_client_urls" in values and "advertise_client_urls" not in values:

@@ -1,4 +1,4 @@
-"""The flags of TLS: checked against each other, and as the settings of one side."""
+"""Validation of the TLS flags, and conversion to client or peer TLS settings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvserver.security.settings import (
 
 
 def check(config: Options) -> None:
-    """Check the files and limits of TLS against each other; whether the files are right shows when they are read."""
+    """Check that the TLS flags are consistent. The files themselves are validated when they are loaded."""
     if config.tls_max_version and config.tls_max_version < config.tls_min_version:
         raise ConfigError(
             f"--tls-min-version={config.tls_min_version} is above --tls-max-version={config.tls_max_version}"
@@ -29,7 +29,7 @@ def check(config: Options) -> None:
         if suite not in {*CIPHERS, *CIPHERS_1_3, *CIPHERS_GONE}:
             raise ConfigError(f'--cipher-suites: unexpected TLS cipher suite "{suite}"; expected {", ".join(CIPHERS)}')
     if config.cipher_suites and CIPHERS_GONE.issuperset(config.cipher_suites):
-        raise ConfigError(f"--cipher-suites={','.join(config.cipher_suites)}: all of them are broken, and gone")
+        raise ConfigError(f"--cipher-suites={','.join(config.cipher_suites)}: all of them are insecure and unsupported")
     if config.cipher_suites and config.tls_min_version == "TLS1.3":
         raise ConfigError("--cipher-suites cannot be configured when only TLS1.3 is enabled: it has fixed ones")
     both = set(config.listen_client_urls) & set(config.listen_client_http_urls)
@@ -42,7 +42,7 @@ def check(config: Options) -> None:
 
 
 def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
-    """Check the flags of one side, ``""`` for clients or ``"peer-"``, against the URLs that it listens on."""
+    """Check the client (``""``) or peer (``"peer-"``) TLS flags against the listen URLs."""
 
     def value(flag: str) -> str:
         return str(getattr(config, (side + flag).replace("-", "_")))
@@ -62,7 +62,7 @@ def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
         flags = f"--{side or 'client-'}cert-allowed-cn and --{side or 'client-'}cert-allowed-hostname"
         raise ConfigError(f"{flags} are mutually exclusive (cns={','.join(names)}, hostnames={','.join(hosts)})")
     if config.join and not (config.peer_cert_file or config.peer_auto_tls):
-        return  # the cluster signs what is missing
+        return  # the cluster issues any missing certificates
     for url in urls:
         if address_of(url).secure and not cert and not getattr(config, side.replace("-", "_") + "auto_tls"):
             raise ConfigError(
@@ -71,7 +71,7 @@ def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
 
 
 def notices(config: Options) -> list[str]:
-    """Return what an operator should know of encrypted and plain ports."""
+    """Return warnings about plaintext ports and ineffective TLS flags."""
     found = []
     client_urls = (*config.listen_client_urls, *config.listen_client_http_urls)
     for side, cert, is_generated, urls in (
@@ -81,33 +81,33 @@ def notices(config: Options) -> list[str]:
         plain = [url for url in urls if not address_of(url).secure]
         if plain and (cert or is_generated):
             flag = f"--{side}{'cert-file' if cert else 'auto-tls'}"
-            found.append(f"{plain[0]} is plain, though {flag} is given: who connects there needs no certificate")
+            found.append(f"{plain[0]} is plaintext although {flag} is set: connections to it need no certificate")
         elif plain and config.join and not side:
-            found.append(f"{plain[0]} is plain, though --join is given: who connects there needs no certificate")
+            found.append(f"{plain[0]} is plaintext although --join is set: connections to it need no certificate")
         if cert and is_generated:
             found.append(f"ignoring --{side}auto-tls since certs given")
     if config.client_cert_auth and not (config.trusted_ca_file or (config.join and not config.peer_cert_file)):
-        found.append("--client-cert-auth without --trusted-ca-file accepts what any authority of this system issued")
+        found.append("--client-cert-auth without --trusted-ca-file accepts certificates from any system CA")
     if config.client_cert_file and not config.console:
         found.append("--client-cert-file has no effect without --console: nothing else connects to this node")
     if gone := CIPHERS_GONE.intersection(config.cipher_suites):
-        found.append(f"--cipher-suites: left out {', '.join(sorted(gone))}, which are broken")
+        found.append(f"--cipher-suites: ignoring the insecure {', '.join(sorted(gone))}")
     return found
 
 
 def _allowed(config: Options, side: str, kind: str) -> tuple[str, ...]:
-    """Return the common names (``"cn"``) or host names (``"hostname"``) that certificates of a side may have."""
+    """Return the allowed common names (``"cn"``) or host names (``"hostname"``) for clients or peers."""
     return parse_words(getattr(config, f"{(side or 'client-').replace('-', '_')}cert_allowed_{kind}"))
 
 
 def settings(config: Options, side: str, urls: Sequence[str], data_path: Path) -> TlsSettings:
-    """Return the TLS settings of one side.
+    """Return the client or peer TLS settings.
 
     Args:
-        config: the node's.
-        side: ``""`` for clients or ``"peer-"``.
-        urls: where it listens, for a certificate that the node makes itself.
-        data_path: the data directory, where such a certificate is kept.
+        config: The node's configuration.
+        side: ``""`` for clients or ``"peer-"`` for peers.
+        urls: The listen URLs, used for a self-signed certificate.
+        data_path: The data directory, where a self-signed certificate is stored.
     """
 
     def value(flag: str) -> str:

@@ -1,6 +1,6 @@
-"""The file of ``--config-file``, as the texts that flags would have.
+"""Read ``--config-file`` into the strings that the equivalent flags would have.
 
-Its scalars remember how they were written: only the setting knows whether ``0123`` or ``no`` is text.
+Scalars keep their original spelling, because only the setting's type determines whether ``0123`` or ``no`` is a string.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ _NAMES = {
     "allowed-hostname": "client-cert-allowed-hostname",
     "peer-allowed-cn": "peer-cert-allowed-cn",
     "peer-allowed-hostname": "peer-cert-allowed-hostname",
-    "skip-client-san-verification": "",  # what it turns off does not exist on the client port
+    "skip-client-san-verification": "",  # this check does not exist on the client port
 }
-"""Settings in these sections that are named otherwise than their flags."""
+"""Settings in these sections whose names differ from their flags."""
 
 _NUMBER = re.compile(r"\+?\d{1,30}(\.\d*)?([eE][-+]?\d{1,2})?")
-"""Numbers for etcd, of which YAML 1.1 takes some for text: ``8e9``."""
+"""Numbers as etcd parses them. YAML 1.1 treats some, such as ``8e9``, as strings."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """What YAML takes for a number or a boolean; ``str()`` of it is the text."""
+    """A YAML number or boolean. ``str()`` returns its original spelling."""
 
     text: str
     value: bool | int | float
@@ -44,18 +44,18 @@ class Scalar:
 
     @property
     def normalized(self) -> str:
-        """The value as a flag has it: ``83`` for ``0123``, ``false`` for ``no``."""
+        """The parsed value in flag syntax: ``83`` for ``0123``, ``false`` for ``no``."""
         return str(self.value).lower()
 
 
 class _Loader(yaml.SafeLoader):
-    """Has the constructors below, which other users of the library must not get."""
+    """A private loader, so that the constructors below do not affect other users of PyYAML."""
 
 
 def _scalar(loader: _Loader, node: yaml.ScalarNode) -> Scalar | str:
     try:
         return Scalar(node.value, yaml.SafeLoader.yaml_constructors[node.tag](loader, node))
-    except (KeyError, ValueError):  # it only looks like one, as 0x_ does
+    except (KeyError, ValueError):  # matches the pattern but is invalid, like 0x_
         return str(node.value)
 
 
@@ -66,10 +66,10 @@ for _kind in ("timestamp", "value"):
 
 
 def settings(path: str) -> Iterator[tuple[str, str, object]]:
-    """Yield each setting of a file: the name of its flag, where it stands, and its value.
+    """Yield the flag name, source location and value of each setting in a file.
 
     Raises:
-        ConfigError: the file cannot be read, or is no mapping in YAML.
+        ConfigError: The file cannot be read or is not a YAML mapping.
     """
     try:
         text = decode_text(read_file(path))
@@ -98,10 +98,10 @@ def settings(path: str) -> Iterator[tuple[str, str, object]]:
 
 
 def text_of(name: str, where: str, value: object) -> str:
-    """Return a value of :func:`settings` as it would stand on the command line.
+    """Convert a value from :func:`settings` to its command-line form.
 
     Raises:
-        ConfigError: it is neither a scalar nor a list.
+        ConfigError: The value is neither a scalar nor a list.
     """
     if isinstance(value, list):
         return ",".join(map(str, value))
@@ -116,7 +116,7 @@ def text_of(name: str, where: str, value: object) -> str:
     if not _NUMBER.fullmatch(text) or (whole := int(Decimal(text))) != Decimal(text):
         return text
     if parse is parse_duration:
-        # Go reads a bare number as nanoseconds; who writes 5.0 or "5" means none, and is told to add a unit.
+        # Go parses a bare number as nanoseconds. 5.0 or "5" is unlikely to mean that, so it fails, asking for a unit.
         is_bare = "e" in text.lower() or (isinstance(value, Scalar) and isinstance(value.value, int))
         return f"{whole}ns" if is_bare else text
     return str(whole)

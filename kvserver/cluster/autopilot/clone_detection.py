@@ -1,4 +1,4 @@
-"""Finds clones of a member that is alone in its cluster. Where there are others, they do that: ``peer.incumbent``."""
+"""Clone detection for single-member clusters. In larger clusters the peers detect clones (``peer.incumbent``)."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ log = logging.getLogger(__name__)
 async def watch_for_clones(
     given: Config, own_urls: Sequence[str], engine: Engine, process_id: str, fence: Callable[[str], None]
 ) -> None:
-    """Poll the addresses of ``--join`` for another process with this member's id, until cancelled.
+    """Poll the ``--join`` addresses for another process with this member's ID, until cancelled.
 
     Args:
-        given: the configuration as it was given.
-        own_urls: the peer URLs that this member advertises.
-        engine: the member.
-        process_id: what this process responds with.
-        fence: called if the other process has one of ``own_urls``, which makes this one the clone.
+        given: The configuration as provided by the operator.
+        own_urls: The peer URLs that this member advertises.
+        engine: The member's engine.
+        process_id: The ID that this process returns in its responses.
+        fence: Called if the other process serves one of ``own_urls``, which makes this one the clone.
     """
     reported: list[str] = []
     while True:
@@ -46,9 +46,9 @@ async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, pr
     try:
         token = JoinToken.read(given.token_file)
     except ConfigError as error:
-        log.debug("cannot look for clones: %s", error)  # ``upkeep`` warns of it
+        log.debug("cannot check for clones: %s", error)  # ``cert_renewer`` logs the warning
         return []
     answers, _ = await ask_standings(sorted({*own_urls, *await addresses.join_urls(given)}), token)
-    # A machine without a standing has not yet replaced the id that came with its image.
+    # A machine without a status has not yet replaced the ID from its disk image.
     same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
     return [url for url, answer in same.items() if answer.get("process") != process_id]

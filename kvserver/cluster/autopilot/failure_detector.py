@@ -1,7 +1,7 @@
-"""What a leader knows of the others over time: for how long each has been silent, or has kept up. A pure machine.
+"""The leader's sans-I/O failure detector: how long each member has been silent or has kept up.
 
-It knows only what it has seen in its own term, by its own clock. So a new leader begins every wait anew, and clocks
-need not agree.
+It uses only observations from the current term and the local clock. A new leader therefore restarts every timer, and
+clocks need not be synchronized.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from kvserver.raft import ProgressState, Status
 @dataclass(slots=True)
 class _Contact:
     signs: tuple[int, int]
-    """Heartbeats answered and entries acknowledged, at the last look."""
+    """Heartbeat responses and acknowledged entries at the last observation."""
     silent_since: float
     goal: int
-    """The commit index that the member has to reach next; it was the leader's at ``goal_since``."""
+    """The index that the member must reach next: the leader's commit index at ``goal_since``."""
     goal_since: float
     was_heard: bool = False
     well_since: float | None = None
 
 
 class Contacts:
-    """The members as one leader has seen them.
+    """Tracks the liveness and progress of members during one leader's term.
 
     Args:
-        lapse_seconds: for how long a member may be silent, or behind, and still count as there.
+        lapse_seconds: How long a member may be silent or lagging and still count as alive.
     """
 
     def __init__(self, lapse_seconds: float) -> None:
@@ -36,7 +36,7 @@ class Contacts:
         self._now = 0.0
 
     def observe(self, status: Status, now: float) -> None:
-        """Take a look at the leader's progress."""
+        """Record the leader's current replication progress."""
         self._now = now
         known, self._contacts = self._contacts, {}
         for member_id, progress in status.progress.items():
@@ -53,23 +53,23 @@ class Contacts:
                 contact.goal, contact.goal_since = status.commit_index, now
 
     def silent_seconds(self, member_id: int) -> float:
-        """Return for how long nothing was heard of a member, at least."""
+        """Return a lower bound on how long a member has been silent."""
         return self._now - self._contacts[member_id].silent_since
 
     def is_present(self, member_id: int) -> bool:
-        """Return whether a member was heard a moment ago."""
+        """Return whether a member responded recently."""
         return self._contacts[member_id].was_heard and not self.is_silent(member_id)
 
     def is_silent(self, member_id: int) -> bool:
-        """Return whether a member is missed. One that the leader has only begun to look for is not, nor present."""
+        """Return whether a member is unresponsive. A newly tracked member is neither silent nor present."""
         return self.silent_seconds(member_id) > self._lapse_seconds
 
     def has_entry(self, member_id: int, index: int) -> bool:
-        """Return whether a member had acknowledged the log up to an index, at the last look."""
+        """Return whether a member had acknowledged the log up to ``index`` at the last observation."""
         _, acknowledged = self._contacts[member_id].signs
         return acknowledged >= index
 
     def well_seconds(self, member_id: int) -> float:
-        """Return for how long a member has answered and kept up with the log without a break."""
+        """Return how long a member has been continuously responsive and up to date."""
         since = self._contacts[member_id].well_since
         return 0.0 if since is None else self._now - since

@@ -1,4 +1,4 @@
-"""Runs the healing policy on a member: proposes what it decides, and tells the log, the metrics and ``kvctl``."""
+"""Run the healing policy on a member: propose its decisions and report them to logs, metrics and ``kvctl``."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ log = logging.getLogger("kvserver.cluster.healing")
 
 
 class Healer:
-    """The part of a member that keeps its cluster whole. It acts while the member leads.
+    """Keeps the cluster at full strength. It acts only while this member is the leader.
 
     Args:
-        engine: the member.
-        clock: monotonic time.
-        replace_after_seconds: the silence after which a spare takes a voter's place; 0 for never.
+        engine: The member's engine.
+        clock: The monotonic clock.
+        replace_after_seconds: How long a voter may be silent before a spare replaces it. 0 means never.
 
     Attributes:
-        on_promoted: called with the id of each spare that this member has made a voter, before the next change.
+        on_promoted: Called with the ID of each spare that this member promotes, before the next change.
     """
 
     def __init__(self, engine: Engine, clock: Clock, *, replace_after_seconds: float) -> None:
@@ -59,32 +59,32 @@ class Healer:
         engine.register_call(leader_calls.RESIZE, self._answer_resize)
 
     async def run(self) -> None:
-        """Look after the cluster until cancelled."""
+        """Reconcile the membership periodically until cancelled."""
         while True:
             self.look()
             await asyncio.sleep(limits.HEALING_LOOK_SECONDS)
 
     def look(self) -> None:
-        """Log what the cluster has begun to wait for, and propose the next change if one is due."""
+        """Log any new reasons for waiting, and propose the next change if one is due."""
         waiting = list(self.report().waiting)
         for reason in waiting:
             if reason not in self._logged:
-                log.warning("the cluster waits: %s", reason)
+                log.warning("the cluster is waiting: %s", reason)
         self._logged = waiting
         self._act()
 
     async def admit(self, applicant: Applicant) -> None:
-        """Return when a machine is a member; any member may be asked, again and again.
+        """Admit a machine and wait until it is a member. Idempotent, and works on any member.
 
         Raises:
-            KvError: as :meth:`HealingPolicy.admit` does, or there is no leader.
+            KvError: There is no leader, or :meth:`HealingPolicy.admit` rejected the machine.
         """
         if self._engine.is_leaderless:
             raise KvError(f"kvserver: {self._loss() or 'the cluster has no leader'}", Code.UNAVAILABLE)
         await outcome(partial(self._engine.ask_leader, leader_calls.ADMIT), applicant.encode())
 
     def report(self) -> ReportResponse:
-        """Return how the cluster is; only the leader knows who is silent."""
+        """Return the cluster's health report. Only the leader knows which members are silent."""
         self._observe()
         raft, contacts = self._engine.raft, self._policy.contacts
         report = ReportResponse(size=wanted_size(self._engine.machine.membership), leader=raft.leader_id)
@@ -97,7 +97,7 @@ class Healer:
         return report
 
     def samples(self) -> Mapping[str, Value]:
-        """Return the metrics of healing; a source for ``metrics.Metrics``."""
+        """Return the healing metrics. A source for ``metrics.Metrics``."""
         report, state = self.report(), self._engine.machine.conf_state
         return {
             "kvserver_cluster_size": report.size,
@@ -119,15 +119,15 @@ class Healer:
         self._policy.observe(self._engine.machine.membership, now)
 
     def _loss(self) -> str:
-        """Return what to do about a leader that has been missing for long; empty if none has."""
+        """Return recovery advice if there has been no leader for a long time, otherwise ""."""
         voters = [member for member in self._engine.machine.membership.members() if not member.is_learner]
         if not voters or self._clock.monotonic() - self._led_at < limits.HEALING_LOSS_SECONDS:
             return ""
         names = ", ".join(sorted(voter.name or f"{voter.member_id:x}" for voter in voters))
         return (
-            f"the majority is lost, or this member is cut off from it: {len(voters) // 2 + 1} of {names} have to run "
-            "with their data and reach each other. Only if that data is gone for good, start one of them that still "
-            "has its own with --force-new-cluster, once, or restore a backup"
+            f"the majority is lost, or this member is cut off from it: {len(voters) // 2 + 1} of {names} must "
+            "be running with their data and able to reach each other. Only if that data is permanently lost, "
+            "start one that still has its data with --force-new-cluster, once, or restore a backup"
         )
 
     def _act(self) -> None:
@@ -141,9 +141,9 @@ class Healer:
             self._change_settings(decision, self._go_on)
 
     def _go_on(self, result: Result) -> None:
-        """Take the next step at once: between a removal and its promotion no other voter may fail."""
+        """Take the next step immediately. Between a removal and the promotion, no other voter may fail."""
         if isinstance(result, KvError):
-            log.debug("a change was not made, and will be judged again: %s", result)
+            log.debug("a membership change failed and will be re-evaluated: %s", result)
         else:
             self._act()
 
@@ -169,7 +169,7 @@ class Healer:
     def _hand_over(self, decision: HandoverDecision) -> None:
         def handed(result: Result) -> None:
             if isinstance(result, KvError):
-                log.debug("leadership was not handed over: %s", result)
+                log.debug("leadership transfer failed: %s", result)
             else:
                 self._decisions["handover"] += 1
                 log.info("%s", decision.words)
@@ -199,7 +199,7 @@ class Healer:
         except KvError as error:
             if error.code == Code.ALREADY_EXISTS:
                 self._decisions["refuse"] += 1
-                log.warning("refused a machine: %s", error.message.removeprefix("kvserver: "))
+                log.warning("rejected a join request: %s", error.message.removeprefix("kvserver: "))
             done(error)
         else:
             if decision is None:
@@ -213,7 +213,7 @@ class Healer:
         def applied(result: Result) -> None:
             if not isinstance(result, KvError):
                 self._decisions["resize"] += 1
-                log.info("the cluster is to have %d voters", size)
+                log.info("the target cluster size is now %d voters", size)
                 result = self.report().SerializeToString()
             done(result)
 

@@ -1,21 +1,21 @@
-"""What the leader of a self-healing cluster changes: whom it admits, replaces, promotes and forgets. A pure machine.
+"""The sans-I/O policy by which the leader admits, replaces, promotes and removes members.
 
-- Every newcomer is a *spare*: a learner. It is *ready* once it has kept up for a while.
-- A silent voter is removed only for a ready spare, which is promoted next. The other order would make four voters that
-  need three.
+- Every new member starts as a *spare* (a learner). It is *ready* once it has kept up for a while.
+- A silent voter is removed only if a ready spare can be promoted next. Promoting first would give four voters with a
+  quorum of three.
 - A spare with the name or a peer URL of a silent voter is its *namesake*: the same machine with a new disk.
-- An even number of voters gets one more, which leaves the quorum as it is. An odd number grows only with two ready
-  spares, and shrinks only on an operator's order.
-- A member that has just stopped still looks well. So a change that relies on the others follows a *roll call*: an empty
-  entry, which all who look well have to acknowledge.
-- One change at a time. Each follows from the replicated state, so that the next leader finishes what this one began.
+- An even number of voters is increased by one, which leaves the quorum unchanged. An odd number grows only with two
+  ready spares, and shrinks only at an operator's request.
+- A member that has just stopped still looks healthy. A change that relies on the others is therefore preceded by a
+  *roll call*: an empty entry that every apparently healthy member must acknowledge.
+- Changes are made one at a time and derived from replicated state, so the next leader can finish the sequence.
 
-The replicated settings that count here:
+The replicated settings used here:
 
 =============  ==========================================================================================
-``size``       how many voters there should be; at first its founders, or else as many as there are
-``shrinking``  set by a resize, until there are no more voters than that
-``replaced``   the voters that spares have replaced lately; each member times them by its own clock
+``size``       the target number of voters; initially the bootstrap size, or else the current number
+``shrinking``  set by a resize until the number of voters no longer exceeds ``size``
+``replaced``   recently replaced voters; each member expires them by its own clock
 =============  ==========================================================================================
 """
 
@@ -37,7 +37,7 @@ SIZE, SHRINKING, REPLACED = "size", "shrinking", "replaced"
 
 @dataclass(frozen=True, slots=True)
 class HealingTimes:
-    """How long the leader waits; ``limits`` explains the defaults. With ``replace_after_seconds`` 0 it is for ever."""
+    """The policy's timeouts; see ``limits`` for the defaults. ``replace_after_seconds=0`` disables replacement."""
 
     replace_after_seconds: float
     lapse_seconds: float = limits.HEALING_LAPSE_SECONDS
@@ -48,7 +48,7 @@ class HealingTimes:
 
 
 class DecisionKind(StrEnum):
-    """What a decision does, as metrics name it."""
+    """The kind of a membership decision, as labelled in metrics."""
 
     ADMIT = "admit"
     MOVE = "move"
@@ -60,7 +60,7 @@ class DecisionKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class MemberDecision:
-    """A change of members to propose now or never, and the words for the log."""
+    """A membership change, with its log message. It must be proposed immediately or discarded."""
 
     kind: DecisionKind
     change: ConfChange
@@ -69,7 +69,7 @@ class MemberDecision:
 
 @dataclass(frozen=True, slots=True)
 class SettingsDecision:
-    """A change of the replicated settings, if they are still as expected; None stands for no value."""
+    """A compare-and-swap on the replicated settings. None means unset."""
 
     values: Mapping[str, str | None]
     expected: Mapping[str, str | None]
@@ -77,7 +77,7 @@ class SettingsDecision:
 
 @dataclass(frozen=True, slots=True)
 class HandoverDecision:
-    """The voter that is to lead from now on, and the words for the log."""
+    """A leadership transfer, with its log message."""
 
     target: int
     words: str
@@ -87,10 +87,10 @@ Decision = MemberDecision | SettingsDecision | HandoverDecision
 
 
 def resizing(size: int) -> SettingsDecision:
-    """Return the change that an operator's resize is.
+    """Return the settings change for a resize request.
 
     Raises:
-        KvError: no cluster should have that many voters.
+        KvError: The size is even or out of range.
     """
     if size % 2 == 0 or not 0 < size <= limits.HEALING_VOTERS_MAX:
         raise KvError(
@@ -101,7 +101,7 @@ def resizing(size: int) -> SettingsDecision:
 
 
 def wanted_size(membership: Membership) -> int:
-    """Return how many voters there should be."""
+    """Return the target number of voters."""
     return int(membership.settings.get(SIZE, 0)) or _count_voters(membership)
 
 
@@ -110,7 +110,7 @@ def _count_voters(membership: Membership) -> int:
 
 
 def _is_same_machine(one: Member | Applicant, other: Member | Applicant) -> bool:
-    """Return whether name or address match. Either may differ after a disk loss: names default to the address."""
+    """Return whether name or address match. Either may change after a disk loss, as names default to the address."""
     return bool(one.name and one.name == other.name) or not set(one.peer_urls).isdisjoint(other.peer_urls)
 
 
@@ -119,10 +119,10 @@ def _succeeds_any(spare: Member, voters: Iterable[Member]) -> bool:
 
 
 class HealingPolicy:
-    """The decisions of one member, which makes them while it leads. Each question follows an :meth:`observe`.
+    """Makes membership decisions while this member is the leader. Call :meth:`observe` before each query.
 
     Attributes:
-        contacts: what it knows of the others, while it leads.
+        contacts: The failure detector, valid while this member is the leader.
     """
 
     def __init__(self, raft: RawNode, times: HealingTimes) -> None:
@@ -146,8 +146,8 @@ class HealingPolicy:
         """Each member's latest request to move, and its time."""
 
     def observe(self, membership: Membership, now: float) -> None:
-        """Take a look at the cluster; on every member, several times within ``lapse_seconds``."""
-        if self._clock is not None:  # while this process stood still it could hear nobody
+        """Record the cluster's current state. Call it on every member, several times per ``lapse_seconds``."""
+        if self._clock is not None:  # time during which this process was stalled does not count as silence
             self._now += min(now - self._clock, self._times.lapse_seconds / 2)
         self._clock = now
         self._membership = membership
@@ -170,7 +170,7 @@ class HealingPolicy:
         self._spares = [member for member in members if member.is_learner]
 
     def proposed(self) -> None:
-        """Note that a decision is in the log: the next one waits until it is applied."""
+        """Record that a decision was proposed. The next one waits until it is applied."""
         self._awaited_index = self._raft.last_index()
 
     @property
@@ -181,11 +181,11 @@ class HealingPolicy:
     # -- admitting ------------------------------------------------------------------------------------------------
 
     def admit(self, applicant: Applicant) -> MemberDecision | None:
-        """Return the next change that a machine needs to be a member; None if it is one.
+        """Return the next change needed to make a machine a member, or None if it already is one.
 
         Raises:
-            MemberNotFoundError: its id was removed.
-            KvError: ALREADY_EXISTS if a member that runs has its name or URL; with any other code it may ask again.
+            MemberNotFoundError: Its ID was removed.
+            KvError: ALREADY_EXISTS if a running member has its name or URL. Any other code is retryable.
         """
         if self._membership.is_removed(applicant.id):
             raise errors.MemberNotFoundError
@@ -201,7 +201,7 @@ class HealingPolicy:
         for rival in rivals:
             self._check_is_gone(rival, applicant)
         if spare := next((rival for rival in rivals if rival.is_learner), None):
-            words = f"removed the spare {_named(spare)}: {applicant} has come in its place"
+            words = f"removed the spare {_named(spare)}: replaced by {applicant}"
             return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
         if known is not None:
             words = f"{_named(known)} has moved to {','.join(applicant.peer_urls)}"
@@ -213,14 +213,14 @@ class HealingPolicy:
         return MemberDecision(DecisionKind.ADMIT, addition(member), words)
 
     def _makes_way(self, rival: Member, applicant: Applicant) -> bool:
-        """Return whether a member has just asked to move elsewhere. In a swap, each would wait for the other."""
+        """Return whether a member just asked to move elsewhere. Without this, an address swap would deadlock."""
         if rival.member_id not in self._moves:
             return False
         moved, asked_at = self._moves[rival.member_id]
         return self._now - asked_at < self._times.namesake_seconds and not _is_same_machine(moved, applicant)
 
     def _check_is_gone(self, rival: Member, applicant: Applicant) -> None:
-        """Refuse a machine while the member with its name or URL may be alive."""
+        """Reject a machine while a member with its name or URL may still be alive."""
         times = self._times
         silent_seconds = self.contacts.silent_seconds(rival.member_id)
         if silent_seconds >= times.namesake_seconds:
@@ -228,7 +228,7 @@ class HealingPolicy:
         oldest = self._now - 2 * times.namesake_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
-        # Only what was heard well after the machine first asked cannot be the last words of its own former self.
+        # Only a response well after the first request is certain not to come from the machine's previous incarnation.
         if self.contacts.well_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
             raise KvError(
                 f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "
@@ -244,7 +244,7 @@ class HealingPolicy:
     # -- healing --------------------------------------------------------------------------------------------------
 
     def decide(self) -> Decision | None:
-        """Return what to propose now, if anything."""
+        """Return the decision to propose now, if any."""
         if not self._may_decide:
             return None
         decision = self._due()
@@ -260,7 +260,7 @@ class HealingPolicy:
         return decision
 
     def _relies_on_others(self, decision: Decision | None) -> bool:
-        """Return whether a change could cost the majority. The promotion that fills a gap cannot, and is urgent."""
+        """Return whether a change could lose quorum. A promotion that fills a vacancy cannot, and is urgent."""
         if not isinstance(decision, MemberDecision) or decision.kind is DecisionKind.FORGET:
             return False
         return decision.kind is not DecisionKind.PROMOTE or len(self._voters) % 2 == 1
@@ -277,10 +277,10 @@ class HealingPolicy:
         if len(self._voters) <= size:
             return SettingsDecision({SHRINKING: None}, {SIZE: str(size)})
         is_present = self.contacts.is_present
-        # The last by name leave, m10 after m9: those are the pods that a StatefulSet ends.
+        # Remove the last by name (m10 after m9), because those are the pods that a StatefulSet stops.
         ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
         if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
-            return self._hand_over(ordered[:size])  # first, since the heir begins its waits anew
+            return self._hand_over(ordered[:size])  # first, since the new leader restarts its timers
         leaving = ordered[-1]
         if not self._can_do_without(leaving):
             return None
@@ -328,7 +328,7 @@ class HealingPolicy:
     def _forget(self) -> MemberDecision | SettingsDecision | None:
         for spare in self._spares:
             silent_seconds = self.contacts.silent_seconds(spare.member_id)
-            # One without a name was added by hand, and is still to start.
+            # A spare without a name was added manually and has not started yet.
             if spare.name and self._is_overdue(spare) and silent_seconds >= self._times.forget_seconds:
                 words = f"removed the spare {_named(spare)}, silent for {silent_seconds:.0f} s"
                 return MemberDecision(DecisionKind.FORGET, removal(spare.member_id), words)
@@ -336,7 +336,7 @@ class HealingPolicy:
         return self._note(recent) if recent != self._noted() else None
 
     def waiting(self) -> list[str]:
-        """Return what the cluster waits for, as its leader sees it: sentences that stay the same while it does."""
+        """Return what the cluster is waiting for, from the leader's view. Each message is stable while it applies."""
         reasons = [f"{_named(voter)} is silent: {self._prospect(voter)}" for voter in self._silent(self._voters)]
         for voter in self._voters:
             twin = self._namesake(voter)
@@ -362,7 +362,7 @@ class HealingPolicy:
         return reasons
 
     def _prospect(self, voter: Member) -> str:
-        """Return what will become of a silent voter."""
+        """Describe what will happen to a silent voter."""
         times = self._times
         namesake = self._namesake(voter)
         if namesake and namesake.is_learner:
@@ -375,12 +375,12 @@ class HealingPolicy:
             return "start it again, if need be on an empty disk; spares have replaced as many as they may in an hour"
         return f"a spare that has kept up takes its place after {times.replace_after_seconds:g} s of silence"
 
-    # -- what is so -----------------------------------------------------------------------------------------------
+    # -- predicates -----------------------------------------------------------------------------------------------
 
     def is_successor(self) -> bool:
-        """Return whether this member is a spare that a gap among the voters waits for: that of its former self, say.
+        """Return whether this member is a spare expected to fill a voter vacancy, such as its own former seat.
 
-        A spare cannot see whether the others have kept up, so it expects the cluster to grow only for a while.
+        A spare cannot see whether the others have kept up, so it expects the cluster to grow only for a limited time.
         """
         own = self._membership.get(self._raft.id)
         if not (own and own.is_learner and self._membership.settings):
@@ -390,7 +390,7 @@ class HealingPolicy:
         return _succeeds_any(own, voters) or len(voters) % 2 == 0 or is_growing
 
     def _can_grow(self) -> bool:
-        """Return whether two more voters are wanted, and there are spares for them."""
+        """Return whether the target size calls for two more voters and there are spares to promote."""
         membership = self._membership
         return _count_voters(membership) + 2 <= min(wanted_size(membership), len(membership.members()))
 
@@ -419,9 +419,9 @@ class HealingPolicy:
         return 2 * self._count_well(remaining) > len(remaining)
 
     def _namesake(self, voter: Member) -> Member | None:
-        """Return the member that runs under the name of a silent voter, or the spare at its address."""
+        """Return the running member with a silent voter's name, or the spare at its address."""
         same = [one for one in self._spares if _is_same_machine(one, voter)]
-        # A voter at its address has moved there, and the silent one may be about to do likewise.
+        # A voter at that address has moved there, and the silent voter may be about to move too.
         same += [one for one in self._voters if one is not voter and one.name and one.name == voter.name]
         return next((member for member in same if not self.contacts.is_silent(member.member_id)), None)
 

@@ -1,4 +1,4 @@
-"""From the one command line of all machines to the name, URLs and certificates of one member."""
+"""Derive a member's name, URLs and certificates from the command line shared by all machines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def with_host(url: str, host: str) -> str:
 
 
 def reachable(listen_url: str, host: str) -> str:
-    """Return a URL at which a listener is reached: with this host, if it listens on all addresses."""
+    """Return a URL for connecting to a listener, substituting ``host`` for a wildcard address."""
     return with_host(listen_url, host) if address_of(listen_url).host in _WILDCARDS else listen_url
 
 
@@ -35,7 +35,7 @@ def with_scheme(urls: Iterable[str], *, secure: bool) -> tuple[str, ...]:
 
 
 def are_plain(urls: Iterable[str]) -> bool:
-    """Return whether none of the URLs is encrypted."""
+    """Return whether none of the URLs uses TLS."""
     return not any(address_of(url).secure for url in urls)
 
 
@@ -49,12 +49,12 @@ def is_local_only(peer_urls: Iterable[str], join: Iterable[str]) -> bool:
 
 
 def given_peer_urls(config: Config) -> tuple[str, ...]:
-    """Return ``--initial-advertise-peer-urls``; none if it was left out."""
+    """Return ``--initial-advertise-peer-urls``, or () if it was not set."""
     return () if config.initial_advertise_peer_urls == (DEFAULT_PEER_URL,) else config.initial_advertise_peer_urls
 
 
 def name_of(config: Config, peer_url: str) -> str:
-    """Return ``--name``, or else the machine's address: cloned machines often have one host name."""
+    """Return ``--name``, defaulting to the machine's address because cloned machines often share a host name."""
     if config.name != DEFAULT_NAME:
         return config.name
     address = address_of(peer_url)
@@ -62,14 +62,14 @@ def name_of(config: Config, peer_url: str) -> str:
 
 
 def hosts_of(config: Config, peer_urls: Iterable[str]) -> list[str]:
-    """Return the hosts that a member's certificate is for."""
+    """Return the subject alternative names for a member's certificate."""
     urls = (*peer_urls, *config.advertise_client_urls, *config.listen_client_urls)
     hosts = (*(address_of(url).host for url in urls), *config.tls_san)
     return [host for host in dict.fromkeys(hosts) if host and host not in _WILDCARDS]
 
 
 async def join_urls(config: Config) -> list[str]:
-    """Return the URLs to ask. Where ``--join`` has fewer than ``--cluster-size``, a name means all its addresses."""
+    """Return the URLs to query. If ``--join`` lists fewer than ``--cluster-size``, expand names to all their IPs."""
     urls = [join_url(word) for word in config.join]
     if len(urls) >= config.cluster_size:
         return urls
@@ -78,17 +78,17 @@ async def join_urls(config: Config) -> list[str]:
         try:
             entries = await asyncio.get_running_loop().getaddrinfo(address_of(url).host, None, type=socket.SOCK_STREAM)
         except OSError:
-            found.add(url)  # who asks there is told why
+            found.add(url)  # the connection attempt reports the error
         else:
             found |= {with_host(url, str(entry[4][0])) for entry in entries}
     return sorted(found)
 
 
 def member_config(config: Config, home: Home) -> Config:
-    """Return the configuration with which a machine that has a cluster runs.
+    """Return the effective configuration of a machine that belongs to a cluster.
 
     Raises:
-        ConfigError: the machine has no certificates from its cluster, and the flags name none.
+        ConfigError: The machine has no cluster-issued certificates, and the flags provide none.
     """
     record = home.record
     is_plain = are_plain(record.peer_urls)
@@ -118,21 +118,21 @@ def member_config(config: Config, home: Home) -> Config:
         config = replace(
             config, client_cert_file=str(home.path / "console.crt"), client_key_file=str(home.path / "admin.key")
         )
-    # This authority signs members only, and behind NAT or in a pod a member does not come from its own address.
+    # This CA signs only members, and behind NAT or in a pod a member's source address differs from its own.
     return replace(
         config, join=(), token_file="", cluster_size=0, cert_dir=str(home.path), peer_skip_client_san_verification=True
     )
 
 
 def _plain(listen_urls: Iterable[str], host: str) -> tuple[str, ...]:
-    """Return the URLs without TLS. What was open to all networks because it had TLS is then on the cluster's only."""
+    """Return the URLs without TLS. Wildcard listeners that relied on TLS are narrowed to the cluster's interface."""
     urls: list[str] = []
     for url in listen_urls:
         if url.startswith("https://"):
             try:
                 address = str(socket.getaddrinfo(host, None)[0][4][0])
             except OSError as error:
-                raise ConfigError(f"{host}, the name of this machine, has no address: {error}") from error
+                raise ConfigError(f"cannot resolve {host}, the name of this machine: {error}") from error
             urls += with_scheme([reachable(url, address)], secure=False)
         else:
             urls.append(url)

@@ -1,8 +1,8 @@
-"""The shell of ``formation``: a machine without a cluster asks around until it has founded one or is admitted.
+"""The I/O driver of ``formation``: polls the other machines until this one has bootstrapped or joined a cluster.
 
-The proposer makes the authorities, and each founder stores their keys in one write with its promise. So all founders
-have the keys before the first one starts, and each signs its own certificates. The last write of either way is the
-record with the cluster's id; after a crash before it, the rounds go on.
+The proposer creates the CAs, and each initial member stores their keys atomically with its promise. All therefore have
+the keys before any of them starts, and each signs its own certificates. On both paths the last write is the record with
+the cluster ID. After a crash before that write, polling resumes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ log = logging.getLogger("kvserver.cluster.arrival")
 
 
 async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
-    """Return how the machines stand that answer, by URL, and why the others do not."""
+    """Query the machines' status. Return the responses by URL, and the errors of those that failed."""
     failures = []
 
     async def ask(url: str) -> Json | None:
@@ -71,10 +71,10 @@ def _is_member(answer: Json) -> bool:
 
 
 class Arrival:
-    """One machine's way into a cluster.
+    """Bootstraps or joins a cluster on behalf of one machine.
 
     Raises:
-        ConfigError: the token cannot be read.
+        ConfigError: The token cannot be read.
     """
 
     def __init__(self, config: Config, home: Home, clock: Clock, rng: Rng) -> None:
@@ -84,17 +84,17 @@ class Arrival:
         self._rng = rng
         self._token = JoinToken.read(config.token_file)
         self._process_id = secrets.token_hex(8)
-        """Recognizes this process among the responses; a clone has the same machine id at first."""
+        """Identifies this process among the responses. A clone initially has the same machine ID."""
         self._is_id_from_disk = True
         self._formation: Formation | None = None
         self._failures: list[KvError] = []
-        """Why addresses did not answer in this round."""
+        """The errors of the addresses that did not respond in this round."""
 
     async def run(self) -> None:
-        """Return when the machine's record names its cluster.
+        """Run until the machine's record has a cluster ID.
 
         Raises:
-            StartupError: waiting would not help; says why.
+            StartupError: A permanent error that retrying cannot fix.
         """
         config = self._config
         self._home.save(self._home.record)
@@ -131,12 +131,12 @@ class Arrival:
             await asyncio.sleep(pause)
 
     async def _round(self) -> str:
-        """Ask everybody and take one step; return what is waited for, if anything."""
+        """Poll all machines and take one step. Return the reason for waiting, if any."""
         config, home = self._config, self._home
         try:
             self._token = JoinToken.read(config.token_file)
         except ConfigError as error:
-            return str(error)  # it is being replaced
+            return str(error)  # the file is being replaced
         beginning = await asyncio.to_thread(beginning_of, config, home)
         if beginning.content != home.record.content:
             self._begin_anew(beginning.content)
@@ -146,7 +146,7 @@ class Arrival:
             peer_urls = addresses.given_peer_urls(config) or self._find(await self._ask(urls, beginning))
             peer_urls = addresses.with_scheme(peer_urls, secure=True)
             if not peer_urls:
-                return "this machine does not find itself at an address of --join, and no member of a cluster either"
+                return "this machine is not at any address of --join, and no cluster member was found there"
             machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
             if self._is_id_from_disk and not Formation.may_keep_id(machine, home.record.promise):
                 self._begin_anew(beginning.content)
@@ -167,24 +167,27 @@ class Arrival:
         elif isinstance(step, Found):
             self._found(step.charter)
         elif isinstance(step, Join):
-            via = step.via[self._rng.randrange(0, len(step.via))]  # one of them may be cut off from the others
+            via = step.via[self._rng.randrange(0, len(step.via))]  # any one of them may be partitioned from the others
             await self._join(machine, step.cluster_id, via, answers[via])
             if beginning.backup and home.record.cluster_id:
-                log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data there")
+                log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data from it")
         elif size or any(one.cluster_id for one in standings.values()):
             return step.reason
         else:
-            return "no member answers, and founding takes an odd number of addresses, or a DNS name and --cluster-size"
+            return (
+                "no member responds, and bootstrapping needs an odd number of addresses, or a DNS name and "
+                "--cluster-size"
+            )
         return ""
 
     def _begin_anew(self, content: str) -> None:
-        """Take a new id: what was promised or asked for under the old one does not hold."""
+        """Take a new ID, which voids any promise or request made under the old one."""
         self._home.renew_identity(content)
         self._is_id_from_disk = False
         self._formation = None
 
     def _check_clock(self, beginning: Beginning) -> None:
-        """Refuse to bootstrap with a clock that is clearly wrong: it would date the CAs and a restore's revision."""
+        """Refuse to bootstrap with a clearly wrong clock, which would determine CA validity and a restore's revision."""
         now = time.time()
         if problem := clock_problem(now):
             raise KvError(problem)
@@ -198,8 +201,8 @@ class Arrival:
         if beginning.is_restore:
             if not self._token.fits(fingerprint(beginning.authorities)):
                 raise KvError(
-                    "the token names authorities that were not restored: repeat 'kvserver restore' with --authorities, "
-                    "or give all machines a token from 'kvserver token create --new'"
+                    "the token names CAs that were not restored: repeat 'kvserver restore' with "
+                    "--authorities, or give all machines a token from 'kvserver token create --new'"
                 )
             return Hindrance.NONE
         if self._home.was_member():
@@ -207,17 +210,17 @@ class Arrival:
         return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
 
     async def _ask(self, urls: Sequence[str], beginning: Beginning) -> dict[str, Json]:
-        """Return the answers by URL; if no member is among them, also those of members that this machine knew."""
+        """Return the responses by URL. If none is from a member, also query this machine's former peers."""
         answers, self._failures = await ask_standings(urls, self._token)
         if not (beginning.is_restore or any(map(_is_member, answers.values()))):
-            # The cluster that removed this machine may live on without any machine of --join.
+            # The cluster that removed this machine may no longer include any --join address.
             former = [url for url in self._home.former_others(self._config.join) if url not in urls]
             others, _ = await ask_standings(former, self._token)
             answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
         return answers
 
     def _find(self, answers: dict[str, Json]) -> tuple[str, ...]:
-        """Return this machine's peer URL, if known: where it answers itself, or else where a member sees it."""
+        """Return this machine's peer URL, if known: where it reaches itself, or else the address a member sees."""
         own = [url for url, answer in answers.items() if answer.get("process") == self._process_id]
         listen_url = self._config.listen_peer_urls[0]
         seen = [addresses.reachable(listen_url, answer["caller"]) for answer in answers.values() if "caller" in answer]
@@ -235,11 +238,11 @@ class Arrival:
             }
         if request["ask"] == "proposal" and record.promise and record.promise.cluster_id == request["cluster_id"]:
             return {"files": record.proposed[str(record.promise.cluster_id)]}
-        raise KvError("the machine that was asked has begun anew", Code.UNAVAILABLE)
+        raise KvError("the queried machine has restarted its bootstrap", Code.UNAVAILABLE)
 
     async def _promise(self, charter: Charter | None, beginning: Beginning) -> None:
         record = self._home.record
-        proposed = dict(record.proposed)  # earlier ones stay: another founder may turn out to have started
+        proposed = dict(record.proposed)  # keep earlier proposals: another machine may have started with one
         if charter is not None:
             proposed[str(charter.cluster_id)] = await self._authorities_of(charter, beginning)
         self._home.save(replace(record, promise=charter, proposed=proposed))
@@ -255,25 +258,25 @@ class Arrival:
 
     def _found(self, charter: Charter) -> None:
         home = self._home
-        if str(charter.cluster_id) not in home.record.proposed:  # a copy of a founder's disk from before its promise
+        if str(charter.cluster_id) not in home.record.proposed:  # a disk copied from before the promise
             self._begin_anew(home.record.content)
             return
         machine = next(founder for founder in charter.founders if founder.id == home.record.id)
         if files := home.record.proposed[str(charter.cluster_id)]:
             home.write(files | Authorities(files).sign_machine(self._signing_request(machine), member_id=machine.id))
         home.save(replace(self._record(machine, charter.cluster_id), promise=charter))
-        log.info("founding cluster %x of %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
+        log.info("bootstrapping cluster %x with %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
 
     async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
         config, home = self._config, self._home
         if terms["plain_peers"] and not config.has_own_peer_certificate:
             machine = replace(machine, peer_urls=addresses.with_scheme(machine.peer_urls, secure=False))
         if config.name == DEFAULT_NAME and (former := terms.get("names", {}).get(machine.peer_urls[0])):
-            machine = replace(machine, name=former)  # a member that has moved away may be named after this address
+            machine = replace(machine, name=former)  # the default name may belong to a member that moved away
         needs_certificates = not (terms["plain_peers"] or config.has_own_peer_certificate)
         has_client_side = config.cert_file or config.auto_tls or addresses.are_plain(config.listen_client_urls)
         if not (needs_certificates or has_client_side or terms["plain_clients"]):
-            raise ConfigError("the cluster signs no certificates, and serves clients with TLS: give --cert-file")
+            raise ConfigError("the cluster signs no certificates, and serves clients with TLS: set --cert-file")
         signing = self._signing_request(machine) if needs_certificates else None
         request = {"ask": "join", "cluster_id": cluster_id, "machine": machine, "signing": signing}
         answer = await call(url, self._token, request)
@@ -284,15 +287,15 @@ class Arrival:
             return
         authority = fingerprint(answer["files"]) if needs_certificates else ""
         if not (config.has_own_peer_certificate or self._token.fits(authority)):
-            raise ConfigError(f"--token-file={config.token_file} names another authority than the one at {url}")
+            raise ConfigError(f"--token-file={config.token_file} names a different CA than the one at {url}")
         if needs_certificates:
             home.write(only(answer["files"], (*PUBLIC, *MACHINE_CERTIFICATES)))
-            home.drop_keys()  # only now: the cluster has shown that it has them
+            home.drop_keys()  # safe only now that the cluster has proved that it has them
         is_plain = terms["plain_clients"] and not needs_certificates
         home.save(replace(self._record(machine, cluster_id), has_plain_clients=is_plain))
         log.info("joined cluster %x as member %x, %s", cluster_id, machine.id, machine)
         if addresses.are_plain(machine.peer_urls):
-            log.warning("the cluster does not encrypt, so neither does this member")
+            log.warning("the cluster does not use TLS, so neither does this member")
 
     def _signing_request(self, machine: Applicant) -> SigningRequest:
         return self._home.signing_request(machine.name, addresses.hosts_of(self._config, machine.peer_urls))

@@ -1,16 +1,16 @@
-"""What a machine keeps of its cluster beside the log. Below the data directory::
+"""The cluster state that a machine stores next to its WAL. Under the data directory::
 
-    admin.env                        the variables for kvctl and etcdctl
-    join.lock                        held from the start on: there is no member's lock before there is a member
+    admin.env                        environment variables for kvctl and etcdctl
+    join.lock                        held from startup, since the member's lock does not exist yet
     member/cluster/machine.json      :class:`MachineRecord`
-    member/cluster/*.crt, .key, .crl as ``--cert-dir`` wants them; the authorities' keys on voters only
-    member/cluster/operator.*        where and how commands on this machine reach the server
-    member/cluster/others.urls       its --join, then where the other members were, to ask them without the log
-    member/cluster/restore/          what ``kvserver restore`` left for the next founding
-    replaced-<member id>/            what was ``member`` when the member was removed or fenced
+    member/cluster/*.crt, .key, .crl in the ``--cert-dir`` layout; the CA keys only on voters
+    member/cluster/operator.*        the address and token with which local commands reach the server
+    member/cluster/others.urls       --join, then the other members' URLs, for use without the WAL
+    member/cluster/restore/          files staged by ``kvserver restore`` for the next bootstrap
+    replaced-<member id>/            the former ``member`` directory of a removed or fenced member
 
-It is all inside ``member``, so that an id cannot outlive the log that says how it has voted. Each write is durable when
-it returns.
+The state lives inside ``member``, so that an ID cannot outlive the WAL that records its votes. Every write is durable
+when it returns.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ _MACHINE_KEYS = ("member.key", "admin.key")
 
 @dataclass(frozen=True, slots=True)
 class MachineRecord(JsonValue):
-    """Who a machine is, and how far it has come.
+    """A machine's identity and bootstrap progress.
 
     Attributes:
-        id: its id, as a member too; a new one by default.
-        content: identifies what it would found a cluster with.
-        promise: the charter that it has promised, or has started with.
-        proposed: until it has a cluster, the authorities of each charter that it has promised, by cluster id.
-        cluster_id: 0 until it has a cluster; the rest is set together with it.
-        name: its name as a member.
-        peer_urls: where the others reach it.
-        has_plain_clients: whether the cluster, founded by a list, serves its clients without TLS.
-        first_token: the verifier of the token that it came with, until it knows the cluster's.
-        is_removed: whether its data has to be put aside.
+        id: The machine ID, which is also its member ID. Random by default.
+        content: Identifies the initial state that it would bootstrap with.
+        promise: The proposal that it has promised or started with.
+        proposed: Until it has a cluster, the CA files of each proposal it has promised, by cluster ID.
+        cluster_id: 0 until it has a cluster. The remaining fields are set at the same time.
+        name: The member name.
+        peer_urls: The advertised peer URLs.
+        has_plain_clients: Whether the cluster was bootstrapped statically and serves clients without TLS.
+        first_token: The verifier of the token that it joined with, until it learns the cluster's tokens.
+        is_removed: Whether its data must be archived.
     """
 
     id: int = field(default_factory=lambda: secrets.randbelow((1 << 64) - 1) + 1)
@@ -73,17 +73,17 @@ class MachineRecord(JsonValue):
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
-        """Return the record of a parsed JSON object."""
+        """Build a record from a parsed JSON object."""
         record = cls(**{name: fields[name] for name in cls.__dataclass_fields__})
         promise = Charter.from_fields(fields["promise"]) if fields["promise"] else None
         return replace(record, promise=promise, peer_urls=tuple(record.peer_urls))
 
 
 class Home:
-    """The files of one machine.
+    """Reads and writes one machine's cluster state files.
 
     Attributes:
-        record: what :meth:`load` read or :meth:`save` wrote.
+        record: The record last read by :meth:`load` or written by :meth:`save`.
     """
 
     def __init__(self, data_path: Path) -> None:
@@ -94,33 +94,35 @@ class Home:
         self._fs = OsFileSystem()
 
     def lock(self) -> Lock:
-        """Take the data directory for this process; raises ``DataDirError`` if another one has it."""
+        """Lock the data directory. Raises ``DataDirError`` if another process holds the lock."""
         self._fs.mkdir(str(self.data_path))
         return self._fs.lock(str(self.data_path / "join.lock"))
 
     def create(self) -> None:
-        """Make the folder, if it is not there."""
+        """Create the directory if it does not exist."""
         self._fs.mkdir(str(self.path))
         self.hand_over(self.path.parent, self.path)
 
     def hand_over(self, *paths: Path) -> None:
-        """Give what a command of root has made to the owner of the data directory, who runs the server."""
+        """Chown files created by root to the owner of the data directory, which the server runs as."""
         owner = self.data_path.stat()
         for path in paths:
             if owner.st_uid != 0 and path.lstat().st_uid == 0 and os.geteuid() == 0:
                 os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
     def load(self) -> None:
-        """Read the record; without one it is that of a new machine.
+        """Load the record, or create one for a new machine if there is none.
 
         Raises:
-            DataDirError: it is damaged.
+            DataDirError: The record is corrupt.
         """
         path = self.path / _RECORD
         try:
             self.record = MachineRecord.decode(path.read_bytes()) if path.exists() else MachineRecord()
         except ValueError as error:
-            raise DataDirError(f"{path} is damaged; with an empty --data-dir the machine joins anew") from error
+            raise DataDirError(
+                f"{path} is damaged; start with an empty --data-dir to rejoin as a new member"
+            ) from error
 
     def save(self, record: MachineRecord) -> None:
         """Replace the record."""
@@ -128,11 +130,11 @@ class Home:
         self.record = record
 
     def read(self, *names: str) -> PemFiles:
-        """Return those of some files that are there."""
+        """Return the contents of the named files that exist."""
         return read_files(self.path, names)
 
     def write(self, files: Mapping[str, str]) -> None:
-        """Write files for their owner alone, one after the other; those that would not change are left alone."""
+        """Write files in order, with mode 0600. Unchanged files are skipped."""
         present = self.read(*files)
         for name, text in files.items():
             if present.get(name) != text:
@@ -140,32 +142,32 @@ class Home:
             self._fs.fsync_dir(str(self.path))
 
     def has_keys(self) -> bool:
-        """Return whether the authorities' keys are here."""
+        """Return whether this machine has the CA keys."""
         return all((self.path / name).exists() for name in KEYS)
 
     def drop_keys(self) -> None:
-        """Delete the authorities' keys, and their copies in data that was put aside."""
+        """Delete the CA keys, including their copies in archived data."""
         present = self.read(MEMBERS_CA)
         for folder in (self.path, *self.data_path.glob(f"{_ASIDE}*/{self.path.name}")):
-            if read_files(folder, [MEMBERS_CA]) == present:  # those of another cluster may be the last ones
+            if read_files(folder, [MEMBERS_CA]) == present:  # another cluster's keys may be the last copy
                 for name in KEYS:
                     (folder / name).unlink(missing_ok=True)
 
     def renew_identity(self, content: str) -> None:
-        """Take a new id, and drop the keys made for the former one: another machine may have copies of both."""
+        """Take a new ID and delete the old ID's keys, because another machine may have copies of both."""
         for name in _MACHINE_KEYS:
             (self.path / name).unlink(missing_ok=True)
         self.save(MachineRecord(content=content))
 
     def signing_request(self, name: str, hosts: Sequence[str]) -> SigningRequest:
-        """Return the request for this machine's certificates. Its keys are made once, and never leave it."""
+        """Return this machine's certificate signing request. Its private keys are generated once and never leave it."""
         self.write({one: new_key().decode() for one in _MACHINE_KEYS if not (self.path / one).exists()})
         return SigningRequest(
             name, hosts, *(public_key_of(key.encode()).decode() for key in self.read(*_MACHINE_KEYS).values())
         )
 
     def operator_token(self) -> JoinToken:
-        """Return the secret by which a command proves that it can read the data directory; make it if there is none."""
+        """Return the secret that proves a command can read the data directory, creating it if needed."""
         path = self.path / _OPERATOR_TOKEN
         if not path.exists():
             self.create()
@@ -174,7 +176,7 @@ class Home:
         return JoinToken.read(path)
 
     def write_admin_env(self, endpoints: Sequence[str]) -> None:
-        """Write the variables with which kvctl and etcdctl are the user root."""
+        """Write the environment variables that let kvctl and etcdctl connect as root."""
         variables = {
             "ETCDCTL_ENDPOINTS": ",".join(endpoints),
             "ETCDCTL_CACERT": str(self.path / MEMBERS_CA),
@@ -185,34 +187,34 @@ class Home:
         replace_file(self.admin_env, os.fsencode(text), 0o600)
 
     def was_member(self) -> bool:
-        """Return whether data was put aside here."""
+        """Return whether the directory holds the archived data of a former member."""
         return any(self.data_path.glob(f"{_ASIDE}*"))
 
     def note_others(self, join: Sequence[str], urls: Sequence[str]) -> None:
-        """Keep the peer URLs of the other members, and the ``--join`` that has led to them."""
+        """Store the other members' peer URLs, along with the ``--join`` value that led to them."""
         text = "\n".join([",".join(join), *urls])
         if self.read(_OTHERS).get(_OTHERS, "") != text:
             self.write({_OTHERS: text})
 
     def others(self) -> list[str]:
-        """Return the peer URLs of the other members, as they were last noted."""
+        """Return the other members' peer URLs as last stored."""
         return self.read(_OTHERS).get(_OTHERS, "").split("\n")[1:]
 
     def former_others(self, join: Sequence[str]) -> list[str]:
-        """Return the peer URLs of the others in the data that was put aside last, if ``--join`` is still the same."""
+        """Return the peer URLs in the most recently archived data, provided ``--join`` has not changed."""
         files = sorted(self.data_path.glob(f"{_ASIDE}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
         listed, *urls = (files[-1].read_text() if files else "").split("\n")
         return urls if listed == ",".join(join) else []
 
     def put_aside(self, wal_path: Path, *, is_empty: bool = False) -> None:
-        """Keep the data of a removed member under another name. After a crash it goes on where it was.
+        """Archive a removed member's data under another name. Resumes after a crash.
 
-        A member whose log ``is_empty`` is deleted instead: an unreachable spare is removed again and again.
+        If the WAL ``is_empty``, the data is deleted instead, because an unreachable spare is removed repeatedly.
         """
         self.save(replace(self.record, is_removed=True))
         member = self.path.parent
         name = f"{_ASIDE}{self.record.id:x}"
-        while (self.data_path / name).exists():  # somebody has copied it back
+        while (self.data_path / name).exists():  # the archive was copied back
             name += "+"
         kept = [self.data_path / name]
         if not wal_path.resolve().is_relative_to(member.resolve()):
@@ -235,6 +237,6 @@ class Home:
             )
             return
         log.warning(
-            "this member was removed or fenced: its data is put aside, and the machine joins as a new member",
+            "this member was removed or fenced: its data is archived, and the machine joins as a new member",
             extra={"kept-in": [str(path) for path in kept]},
         )

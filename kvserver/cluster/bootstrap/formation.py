@@ -1,18 +1,18 @@
-"""What a machine without a log does: wait, join a cluster, or found one with the others. A pure machine.
+"""The sans-I/O bootstrap protocol. A machine without a WAL waits, joins a cluster, or bootstraps one with its peers.
 
-Machines only ask each other for their :class:`Standing`, in rounds. A round begins when the step of the round before is
-durable, and takes no answer to an earlier one. Founding is a two-phase commit:
+Machines only poll each other's :class:`MachineStatus`, in rounds. A round starts once the previous round's step is
+durable, and ignores responses to earlier rounds. Bootstrapping is a two-phase commit:
 
-1. Each machine shows which ids it *sees* at its addresses, once all of them answer and none knows of a cluster.
-2. When all see the same, the machine with the lowest id promises a :class:`Charter`. The others promise it too.
-3. When all have promised, the proposer starts. The others start when they see a machine that has.
+1. Each machine publishes the IDs it *sees* at its addresses, once all respond and none knows of a cluster.
+2. When all see the same IDs, the lowest ID promises a :class:`BootstrapProposal`. The others then promise it too.
+3. When all have promised, the proposer starts. The others start when they see a machine that has started.
 
-The proposer may take its charter back until it starts. Any other promise holds until the proposer has done so or lost
-its disk, and every founder has said that it has not started. So no list founds a second cluster while a machine at one
-of its addresses has data of the first, or a promise that holds.
+The proposer may withdraw its proposal until it starts. Any other promise holds until the proposer has withdrawn or lost
+its disk, and every founder has confirmed that it has not started. An address list therefore never bootstraps a second
+cluster while one of its machines has data from the first, or a binding promise.
 
-Ids are compared, never addresses: machines know each other under different names. Proofs, files and the clock are the
-shell's business.
+Machines are compared by ID, never by address, because they may know each other under different names. Authentication,
+files and the clock are left to ``bootstrapper``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvserver.raft.config import Rng
 
 
 class JsonValue:
-    """A dataclass that is sent and stored as JSON. Fields that a later release adds are ignored."""
+    """Base class for dataclasses that are sent and stored as JSON. Unknown fields from later releases are ignored."""
 
     __slots__ = ()
 
@@ -39,10 +39,10 @@ class JsonValue:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Return the value that :meth:`encode` wrote.
+        """Decode the output of :meth:`encode`.
 
         Raises:
-            ValueError: the bytes are something else.
+            ValueError: The data is malformed.
         """
         try:
             return cls.from_fields(orjson.loads(data))
@@ -51,13 +51,13 @@ class JsonValue:
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
-        """Return the value of a parsed JSON object."""
+        """Build an instance from a parsed JSON object."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class Applicant(JsonValue):
-    """A server with one data directory. ``id`` is random, is lost with the directory, and becomes its member id."""
+    """A server with one data directory. ``id`` is random, is lost with the directory, and becomes the member ID."""
 
     id: int
     name: str
@@ -68,32 +68,32 @@ class Applicant(JsonValue):
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
-        """Return the machine of a parsed JSON object."""
+        """Build an applicant from a parsed JSON object."""
         machine = cls(int(fields["id"]), str(fields["name"]), tuple(map(str, fields["peer_urls"])))
         if not (0 < machine.id < 1 << 64 and machine.name and machine.peer_urls):
-            raise ValueError("a machine has an id of 64 bits, a name and a peer URL")
+            raise ValueError("a machine needs a 64-bit id, a name and a peer URL")
         return machine
 
 
 @dataclass(frozen=True, slots=True)
 class Charter(JsonValue):
-    """A proposed cluster: a random id, new with each proposal, and the founders by id. The first one proposed it."""
+    """A proposed cluster: a fresh random cluster ID and the founders, sorted by ID. The first is the proposer."""
 
     cluster_id: int
     founders: tuple[Applicant, ...]
 
     def members(self) -> tuple[Member, ...]:
-        """Return the members that the log begins with."""
+        """Return the cluster's initial members."""
         return tuple(Member(founder.id, founder.peer_urls, founder.name) for founder in self.founders)
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
-        """Return the charter of a parsed JSON object."""
+        """Build a proposal from a parsed JSON object."""
         return cls(int(fields["cluster_id"]), tuple(map(Applicant.from_fields, fields["founders"])))
 
 
 class Hindrance(StrEnum):
-    """Why a machine may join a cluster, but not found one."""
+    """The reason why a machine may join a cluster but not bootstrap one."""
 
     NONE = ""
     OLD_TOKEN = "old token"
@@ -102,15 +102,15 @@ class Hindrance(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Standing(JsonValue):
-    """What a machine answers to those who look for a cluster.
+    """The status that a machine reports to machines looking for a cluster.
 
     Attributes:
-        machine: who answers.
-        sees: the ids at its addresses, in order; empty until they are as many as it expects.
-        promise: the charter that it has promised, or has started with.
-        cluster_id: the cluster whose data it has; 0 for none.
-        hindrance: why it does not found.
-        content: identifies the backup that it would begin with; empty for none.
+        machine: The responding machine.
+        sees: The sorted IDs at its addresses. Empty until it sees the expected number.
+        promise: The proposal that it has promised or started with.
+        cluster_id: The cluster whose data it has, or 0.
+        hindrance: Why it cannot bootstrap.
+        content: Identifies the backup that it would start from, or "".
     """
 
     machine: Applicant
@@ -122,7 +122,7 @@ class Standing(JsonValue):
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
-        """Return the standing of a parsed JSON object."""
+        """Build a status from a parsed JSON object."""
         return cls(
             Applicant.from_fields(fields["machine"]),
             tuple(map(int, fields["sees"])),
@@ -135,21 +135,21 @@ class Standing(JsonValue):
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing can be done now; ``reason`` is for the operator."""
+    """Step: wait for the next round. ``reason`` is shown to the operator."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """Make this promise durable in the place of the one before, then call :meth:`Formation.promised`."""
+    """Step: persist this promise, replacing the previous one, then call :meth:`Formation.promised`."""
 
     charter: Charter | None
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """Start as a founder. ``via`` are the addresses of those who have started: none for the proposer."""
+    """Step: start as a founder. ``via`` lists the machines that have started; it is empty for the proposer."""
 
     charter: Charter
     via: tuple[str, ...] = ()
@@ -157,30 +157,30 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Ask for admission to a cluster, whose members answer at ``via``."""
+    """Step: request admission to the cluster whose members respond at ``via``."""
 
     cluster_id: int
     via: tuple[str, ...]
 
 
 Answers = Mapping[str, Standing | None]
-"""The answers of one round by address; None where nobody answered, or proved to know the token."""
+"""One round's responses by address. None if there was no response or no proof of the token."""
 
 _HINDRANCES = {
-    Hindrance.OLD_TOKEN: "has a token that no longer allows founding",
+    Hindrance.OLD_TOKEN: "has a token that no longer allows bootstrapping",
     Hindrance.FORMER_MEMBER: "was a member of a cluster before",
 }
 
 
 class Formation:
-    """The decisions of one machine until it has a cluster.
+    """The bootstrap state machine of one machine.
 
     Args:
-        machine: this one.
-        size: how many machines found the cluster.
-        rng: draws the cluster's id.
-        promise: what the data directory holds.
-        content: identifies the backup that a new cluster begins with; empty for none.
+        machine: This machine.
+        size: The number of initial members.
+        rng: Generates the cluster ID.
+        promise: The promise stored in the data directory.
+        content: Identifies the backup that a new cluster starts from, or "".
     """
 
     def __init__(
@@ -196,34 +196,34 @@ class Formation:
 
     @staticmethod
     def may_keep_id(machine: Applicant, promise: Charter | None) -> bool:
-        """Return whether a machine that starts may use the id on its disk, which may have come with an image.
+        """Return whether a starting machine may reuse the ID on its disk, which may come from a cloned image.
 
-        Only a promise needs the id, and names the one address that it belongs to. A new id is as safe as a new disk.
+        Only a promise depends on the ID, and it binds the ID to one address. A new ID is as safe as a new disk.
         """
         return promise is not None and machine in promise.founders
 
     def standing(self) -> Standing:
-        """Return what to answer the others."""
+        """Return the status to report to other machines."""
         return Standing(self._machine, _ids(self._seen), self._promise, 0, self._hindrance, self._content)
 
     def promised(self, charter: Charter | None) -> None:
-        """Note that a :class:`Promise` is durable."""
+        """Record that a :class:`Promise` is durable."""
         self._promise = charter
 
     def whom_to_ask(self, addresses: Sequence[str]) -> tuple[str, ...]:
-        """Return the addresses of the next round: those of ``--join``, and the URLs that founders advertise."""
+        """Return the addresses to poll next: those in ``--join`` and the URLs that founders advertise."""
         founders = self._seen + (self._promise.founders if self._promise else ())
         return tuple(dict.fromkeys([*addresses, *(url for founder in founders for url in founder.peer_urls)]))
 
     def decide(
         self, addresses: Sequence[str], answers: Answers, hindrance: Hindrance = Hindrance.NONE
     ) -> Wait | Promise | Found | Join:
-        """Return what to do after a round.
+        """Return the step to take after a round.
 
         Args:
-            addresses: those of ``--join``.
-            answers: from :meth:`whom_to_ask`.
-            hindrance: why this machine may not found now.
+            addresses: The ``--join`` addresses.
+            answers: The responses from the addresses in :meth:`whom_to_ask`.
+            hindrance: Why this machine cannot bootstrap now.
         """
         self._hindrance = hindrance
         self._seen = ()
@@ -233,7 +233,7 @@ class Formation:
         if self._promise and (step := self._review(self._promise, answers)):
             return step
         if silent := [address for address in addresses if not answers.get(address)]:
-            return Wait(f"no answer from {', '.join(silent)}; a cluster is founded only when all of --join answer")
+            return Wait(f"no response from {', '.join(silent)}; bootstrapping needs all machines of --join")
         listed = {one.machine.id: one for address in addresses if (one := answers.get(address))}
         standings = [listed[machine_id] for machine_id in sorted(listed)]
         if reason := self._unfit(standings):
@@ -244,7 +244,7 @@ class Formation:
         return self._propose(standings) if self._seen[0] == self._machine else self._second(standings[0])
 
     def _follow(self, started: Mapping[str, Standing]) -> Wait | Found | Join:
-        """Return the way into the cluster that exists."""
+        """Return the step for entering an existing cluster."""
         for one in started.values():
             charter = one.promise
             if charter and charter.cluster_id == one.cluster_id and self._machine.id in _ids(charter.founders):
@@ -256,7 +256,7 @@ class Formation:
         return Join(next(iter(clusters)), tuple(started))
 
     def _review(self, charter: Charter, answers: Answers) -> Wait | Promise | None:
-        """Return what a promise demands when nobody who answers has started; None if the founding goes on."""
+        """Return the step that a promise requires when no responder has started, or None to continue."""
         present = {one.machine.id: one for one in answers.values() if one}
         absent = [founder for founder in charter.founders if founder.id not in present]
         proposer = charter.founders[0]
@@ -268,14 +268,14 @@ class Formation:
         if proposer.id in present:
             return None if present[proposer.id].promise == charter else Promise(None)
         if silent := [founder for founder in absent if not any(map(answers.get, founder.peer_urls))]:
-            return Wait(f"no answer from {_named(silent)}, which may have started the cluster that this one promised")
+            return Wait(f"no response from {_named(silent)}, which may have started the cluster that this one promised")
         return Promise(None)
 
     def _unfit(self, standings: Sequence[Standing]) -> str:
-        """Return why the machines at the addresses cannot be the founders; empty if they can."""
+        """Return why the responding machines cannot bootstrap a cluster, or "" if they can."""
         machines = [one.machine for one in standings]
         if len(machines) != self._size:
-            return f"a cluster is founded by exactly {self._size} machines, and --join leads to {_named(machines)}"
+            return f"bootstrapping needs exactly {self._size} machines, but --join leads to {_named(machines)}"
         for machine, hindrance in [
             (self._machine, self._hindrance),
             *((one.machine, one.hindrance) for one in standings),
@@ -287,33 +287,33 @@ class Formation:
                     "empty data directories and a token from 'kvserver token create --new'"
                 )
         if self._machine not in machines:
-            return f"this machine is not in --join, and joins when {_named(machines)} have founded the cluster"
+            return f"this machine is not in --join, and joins when {_named(machines)} have bootstrapped the cluster"
         if len({machine.name for machine in machines}) < len(machines):
             return f"two of {_named(machines)} have the same name; give each its own --name"
         if others := [one.machine for one in standings if one.content != self._content]:
             return (
-                f"{_named(others)} would begin with other data; give all the same backup and authorities, and own "
-                "certificates to all or none"
+                f"{_named(others)} would start with different data; give all machines the same backup and "
+                "CAs, and their own certificates to all or none"
             )
         return ""
 
     def _disagreement(self, standings: Sequence[Standing]) -> str:
-        """Return who sees other founders than this machine; empty if nobody does."""
+        """Describe the machines that see a different set of founders, or return ""."""
         ids = _ids(self._seen)
         others = [one.machine for one in standings if one.sees != ids and one.machine != self._machine]
-        return f"not the same machines answer {_named(others)} yet; all need the same --join" if others else ""
+        return f"{_named(others)} cannot see the same machines yet; all need the same --join" if others else ""
 
     def _unreachable(self, answers: Answers) -> str:
-        """Return which founder is not found where it says it is; empty if all are."""
+        """Describe a founder that is unreachable at its advertised URL, or return ""."""
         for founder in self._seen:
             for url in founder.peer_urls:
                 answer = answers.get(url)
                 if founder != self._machine and (answer is None or answer.machine != founder):
-                    return f"{founder.name} has not answered at {url}, its --initial-advertise-peer-urls"
+                    return f"{founder.name} has not responded at {url}, its --initial-advertise-peer-urls"
         return ""
 
     def _propose(self, standings: Sequence[Standing]) -> Wait | Promise | Found:
-        """Return the step of the machine with the lowest id."""
+        """Return the step for the proposer, the machine with the lowest ID."""
         charter = self._promise
         if charter and charter.founders[0].id != self._machine.id:
             return _bound(charter)
@@ -324,7 +324,7 @@ class Formation:
         return Found(charter)
 
     def _second(self, proposer: Standing) -> Wait | Promise:
-        """Return the step of any other founder."""
+        """Return the step for a founder other than the proposer."""
         if self._promise:
             return _bound(self._promise)
         if proposer.promise and proposer.promise.founders == self._seen:
@@ -333,7 +333,7 @@ class Formation:
 
 
 def _bound(charter: Charter) -> Wait:
-    return Wait(f"{charter.founders[0]} has the promise of this machine, and has not started yet")
+    return Wait(f"waiting for {charter.founders[0]} to start the cluster that this machine promised")
 
 
 def _ids(machines: Iterable[Applicant]) -> tuple[int, ...]:

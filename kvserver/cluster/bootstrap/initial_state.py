@@ -1,7 +1,7 @@
-"""What a new cluster begins with: nothing, or a backup and perhaps the authorities of the cluster that was lost.
+"""The initial state of a new cluster: empty, or a backup and optionally the CAs of the lost cluster.
 
-``kvserver restore`` leaves both in the data directory, where the next founding uses them up. So the command line stays
-as it is, and cannot bring an old backup back by itself at the next loss.
+``kvserver restore`` stages both in the data directory, and the next bootstrap consumes them. The command line does not
+change, so a later data loss cannot silently restore an old backup.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _BACKUP = "backup.db"
 
 @dataclass(frozen=True, slots=True)
 class Beginning:
-    """What a machine would found a cluster with.
+    """The state that a machine would bootstrap a cluster with.
 
     Attributes:
-        content: identifies all of it; founders have to agree on that.
-        backup: the file's path; empty for none.
-        authorities: their files; empty where new ones are made.
-        is_restore: whether a person has just asked for it, so that the token's age does not matter.
+        content: A fingerprint of the whole state. All founders must agree on it.
+        backup: The path of the backup, or "".
+        authorities: The CA files. Empty if new CAs are to be created.
+        is_restore: Whether an operator staged a restore, in which case the token's age is ignored.
     """
 
     content: str
@@ -41,7 +41,7 @@ class Beginning:
 
 
 def beginning_of(config: Config, home: Home) -> Beginning:
-    """Return what a machine would found a cluster with; raises ``DataDirError`` for a damaged backup."""
+    """Return the state that a machine would bootstrap with. Raises ``DataDirError`` if the backup is corrupt."""
     staged = home.path / _STAGED
     is_restore = staged.is_dir()
     backup = str(staged / _BACKUP) if is_restore else config.initial_snapshot
@@ -55,10 +55,10 @@ def beginning_of(config: Config, home: Home) -> Beginning:
 
 
 def stage(home: Home, backup: Path, authorities: Path | None) -> None:
-    """Leave a backup for the next founding, whole or not at all.
+    """Atomically stage a backup for the next bootstrap.
 
     Raises:
-        StartupError: the machine has a cluster, or the files cannot be used.
+        StartupError: The machine already has a cluster, or the files are unusable.
     """
     home.load()
     if home.record.cluster_id or (home.path.parent / "snap").exists():
@@ -84,7 +84,7 @@ def stage(home: Home, backup: Path, authorities: Path | None) -> None:
 
 
 def discard(home: Home) -> None:
-    """Delete what :func:`stage` left."""
+    """Delete the files left by :func:`stage`."""
     staged, unfinished = home.path / _STAGED, home.path / _UNFINISHED
     if unfinished.exists():
         shutil.rmtree(unfinished)
@@ -94,11 +94,11 @@ def discard(home: Home) -> None:
 
 @lru_cache(maxsize=1)
 def _digest(path: str, changed_ns: int) -> str:
-    """Return the checksum of a backup, verified once for each time of change."""
-    from kvserver.bbolt.reader import Database  # most clusters begin without one
+    """Return the verified checksum of a backup, cached by modification time."""
+    from kvserver.bbolt.reader import Database  # lazy import: most clusters start without a backup
 
     with open(path, "rb", buffering=0) as file:
         database = Database(file, path)
         if not database.has_digest:
-            raise DataDirError(f"{path}: snapshot missing hash: it was cut short, or is no backup")
+            raise DataDirError(f"{path}: snapshot missing hash: it is truncated or not a backup")
         return database.digest().hex()

@@ -1,17 +1,17 @@
-"""One request and its answer on the peer port, between two who have a token in common and no certificates yet.
+"""A single request and response on the peer port, authenticated by a shared token instead of certificates.
 
-    caller                               answerer
+    client                               server
     greeting, in the clear        ->
-                                  <-     one byte; TLS 1.3 begins, with a certificate that says nothing
+                                  <-     one byte; TLS 1.3 begins, with a throwaway certificate
                                   <-     nonce
     nonce, request's hash, proof  ->
-                                  <-     proof; or zeros, and the end
+                                  <-     proof; or zeros, then close
     request                       ->
-                                  <-     answer
+                                  <-     response
 
-Both proofs cover the nonces, the hash of the certificate shown and the hash of the request, which holds the keys to be
-signed. So a proof is of no use on another connection, and neither end tells anything before the other has proved.
-The greeting keeps these connections apart from those of members, where TLS itself goes on demanding a certificate.
+Both proofs cover the nonces and the hashes of the server certificate and of the request, which holds the keys to sign.
+A proof cannot be replayed on another connection, and neither side reveals anything before the other has authenticated.
+The greeting distinguishes these connections from peer connections, which still require a TLS client certificate.
 """
 
 from __future__ import annotations
@@ -45,22 +45,22 @@ log = logging.getLogger("kvserver.cluster.channel")
 Json = dict[str, Any]
 
 _BYTES = 32
-"""Of each nonce, hash and proof."""
+"""The size of each nonce, hash and proof."""
 _GO_ON = b"\x00"
 
 
 class NoAnswerError(KvError):
-    """Nobody who knows the token has answered; says where and why."""
+    """No machine that knows the token responded. The message gives the address and the cause."""
 
     code = Code.UNAVAILABLE
 
 
 class UnknownTokenError(NoAnswerError):
-    """A machine runs there, and does not know the token."""
+    """The machine is running but does not know the token."""
 
 
 class _Encrypted:
-    """TLS on a stream. That of asyncio keeps its socket when it is cancelled before the handshake."""
+    """TLS over a stream. asyncio's own TLS leaks its socket if cancelled before the handshake."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, machine: TlsConnection) -> None:
         self._reader = reader
@@ -106,11 +106,11 @@ class _Encrypted:
 
 
 async def call(url: str, token: JoinToken, request: Json, seconds: float = limits.JOIN_REQUEST_SECONDS) -> Json:
-    """Return the answer of the machine at a peer URL, whose scheme does not matter.
+    """Send a request to a peer URL and return the response. The URL's scheme is ignored.
 
     Raises:
-        NoAnswerError: there is none.
-        KvError: what the machine has answered.
+        NoAnswerError: There was no authenticated response.
+        KvError: The machine returned an error.
     """
     address, place = address_of(url), url.partition("://")[2]
     try:
@@ -123,11 +123,11 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
             writer.transport.abort()
         if body is None:
             raise UnknownTokenError(
-                f"{place}: the token is not accepted there: it was revoked, or is of another cluster"
+                f"{place}: the token is not accepted there: it was revoked, or belongs to another cluster"
             )
         answer: Json = orjson.loads(body)
     except TimeoutError:
-        reason = "no answer in time"
+        reason = "the request timed out"
     except (EOFError, ConnectionResetError):
         reason = "the connection was closed: no peer port, an older release, or a cluster without tokens"
     except OSError as error:
@@ -144,7 +144,7 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
 async def _exchange(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, token: JoinToken, body: bytes
 ) -> bytes | None:
-    """Return the answer; None if the other end does not prove the token."""
+    """Return the response, or None if the server fails to prove the token."""
     if not writer.is_closing():
         writer.write(JOIN_GREETING)
     if await reader.readexactly(1) != _GO_ON:
@@ -152,7 +152,7 @@ async def _exchange(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the proof vouches for the certificate
+    context.verify_mode = ssl.CERT_NONE  # the token proof authenticates the certificate
     machine = TlsConnection(context, server_side=False)
     stream = _Encrypted(reader, writer, machine)
     await stream.handshake()
@@ -166,12 +166,12 @@ async def _exchange(
 
 
 class Answerer:
-    """The answering end.
+    """The server side of the join channel.
 
     Args:
-        folder: a private one, for the moment in which the certificate is a file.
-        verifiers: returns those of the tokens that count now.
-        answer: gets a request, the token that was proved and the caller's address; refuses with ``KvError``.
+        folder: A private directory for a short-lived certificate file.
+        verifiers: Returns the verifiers of the currently valid tokens.
+        answer: Handles a request, given the proven token and the client's address. Raises ``KvError`` to reject it.
     """
 
     def __init__(
@@ -195,14 +195,14 @@ class Answerer:
         path.unlink()
 
     def take(self, sock: socket.socket, peer: str) -> None:
-        """Serve a connection whose greeting has come and is still unread."""
+        """Serve a connection whose greeting has arrived but has not been read."""
         if len(self._tasks) < limits.JOIN_CONNECTIONS_MAX:
             spawn_for_socket(sock, self._serve(sock, peer.rpartition(":")[0].strip("[]")), self._tasks)
         else:
             sock.close()
 
     async def close(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -223,12 +223,12 @@ class Answerer:
                     async with asyncio.timeout(limits.JOIN_REQUEST_SECONDS):
                         stream.write_frame(orjson.dumps(await self._outcome(*proved, host)))
                 async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
-                    await reader.read(1)  # the caller closes when it has read all
+                    await reader.read(1)  # the client closes after reading the response
         except (OSError, EOFError, ValueError) as error:
-            log.debug("a request from %s broke off: %r", host, error)
+            log.debug("a request from %s was aborted: %r", host, error)
 
     async def _receive(self, stream: _Encrypted, host: str) -> tuple[bytes, Verifier] | None:
-        """Return the request and the token of its caller; None if that knows none."""
+        """Return the request and the client's token, or None if authentication fails."""
         nonce = secrets.token_bytes(_BYTES)
         stream.write(nonce)
         opening, proof = await stream.read(2 * _BYTES), await stream.read(_BYTES)
@@ -238,14 +238,14 @@ class Answerer:
             stream.write(bytes(_BYTES))
             if len(self._refused) >= limits.PEER_REFUSALS_NOTED:
                 self._refused.clear()
-            if host not in self._refused:  # it asks again and again
+            if host not in self._refused:  # log once, since it keeps retrying
                 self._refused.add(host)
-                log.warning("refused a machine whose token is not known here", extra={"from": host})
+                log.warning("rejected a machine with an unknown join token", extra={"from": host})
             return None
         stream.write(verifier.proof(transcript))
         body = await stream.read_frame()
         if _hash(body) != opening[_BYTES:]:
-            raise ValueError("the proof is of another request")
+            raise ValueError("the proof does not match the request")
         return body, verifier
 
     async def _outcome(self, body: bytes, verifier: Verifier, host: str) -> Json:

@@ -1,7 +1,7 @@
-"""Join tokens, and the proof that both ends of a connection know one.
+"""Join tokens and mutual authentication with them.
 
-A token reads ``kvjoin1.<time of creation>.<authority>.<secret>``. It never travels, and a cluster keeps only its
-:class:`Verifier`, with which nobody can join. The construction is that of SCRAM (RFC 5802, section 3), without salt and
+A token has the form ``kvjoin1.<creation time>.<CA fingerprint>.<secret>``. It is never transmitted. The cluster stores
+only its :class:`Verifier`, which is not enough to join. The scheme is SCRAM (RFC 5802, section 3) without salt or
 iterations, since the secret is 256 random bits.
 """
 
@@ -20,17 +20,17 @@ from kvserver.system.bounded_input import read_file
 from kvserver.system.textfile import decode_text
 
 FOUNDING = "new"
-"""In the place of the authority: the token is older than its cluster."""
+"""Placeholder for the CA fingerprint: the token was created before its cluster."""
 
 NO_AUTHORITY = "none"
-"""In the place of the authority: the cluster that made the token signs no certificates."""
+"""Placeholder for the CA fingerprint: the cluster that created the token has no CA."""
 
 _FORM = re.compile(rf"kvjoin1\.([0-9]{{1,11}})\.({FOUNDING}|{NO_AUTHORITY}|[0-9a-f]{{64}})\.([0-9a-f]{{64}})")
 
 
 @dataclass(frozen=True, slots=True)
 class Verifier:
-    """What the answering end keeps of a token."""
+    """The server-side verifier of a token."""
 
     created: int
     stored_key: bytes = field(repr=False)
@@ -38,37 +38,37 @@ class Verifier:
 
     @property
     def id(self) -> str:
-        """The token's name in lists and logs."""
+        """The token's ID in listings and logs."""
         return hashlib.sha256(self.stored_key).hexdigest()[:12]
 
     def accepts(self, proof: bytes, transcript: bytes) -> bool:
-        """Return whether :meth:`JoinToken.proof` made this of the same token and transcript."""
+        """Return whether ``proof`` is the :meth:`JoinToken.proof` of this token for this transcript."""
         key = _xor(proof, _mac(self.stored_key, b"caller" + transcript))
         return hmac.compare_digest(hashlib.sha256(key).digest(), self.stored_key)
 
     def proof(self, transcript: bytes) -> bytes:
-        """Return the proof of the end that answers."""
+        """Return the server's proof."""
         return _mac(self.server_key, b"answerer" + transcript)
 
     def encode(self) -> str:
-        """Return it as text."""
+        """Return the verifier as a string."""
         return f"{self.created} {self.stored_key.hex()} {self.server_key.hex()}"
 
     @classmethod
     def decode(cls, text: str) -> Verifier:
-        """Return what :meth:`encode` wrote; raises ``ValueError`` for anything else."""
+        """Decode the output of :meth:`encode`. Raises ``ValueError`` if it is malformed."""
         created, stored_key, server_key = text.split()
         return cls(int(created), bytes.fromhex(stored_key), bytes.fromhex(server_key))
 
 
 @dataclass(frozen=True, slots=True)
 class JoinToken:
-    """The right to join a cluster.
+    """A secret that authorizes a machine to join a cluster.
 
     Attributes:
-        created: seconds since 1970.
-        authority: the fingerprint of the members' authority, :data:`FOUNDING` or :data:`NO_AUTHORITY`.
-        secret: hexadecimal; a new one by default.
+        created: The creation time as a Unix timestamp.
+        authority: The fingerprint of the member CA, :data:`FOUNDING` or :data:`NO_AUTHORITY`.
+        secret: The secret in hexadecimal. Random by default.
     """
 
     created: int
@@ -77,10 +77,10 @@ class JoinToken:
 
     @classmethod
     def read(cls, path: Path | str) -> JoinToken:
-        """Return the token in a file.
+        """Read a token from a file.
 
         Raises:
-            ConfigError: there is none; never quotes the file.
+            ConfigError: The file holds no valid token. The message never includes its contents.
         """
         try:
             text = decode_text(read_file(path)).strip()
@@ -100,23 +100,23 @@ class JoinToken:
         return f"kvjoin1.{self.created}.{self.authority}.{self.secret}"
 
     def may_found(self, now: float) -> bool:
-        """Return whether an empty cluster may be founded with it; a clock that is far behind does not prolong that."""
+        """Return whether the token can bootstrap an empty cluster. A clock far behind does not extend the window."""
         return self.authority == FOUNDING and abs(now - self.created) < limits.JOIN_TOKEN_FOUNDING_SECONDS
 
     def fits(self, fingerprint: str) -> bool:
-        """Return whether it names this authority, or none."""
+        """Return whether the token pins this CA fingerprint, or pins none."""
         return self.authority in (FOUNDING, NO_AUTHORITY, fingerprint)
 
     def verifier(self) -> Verifier:
-        """Return what a cluster keeps of it."""
+        """Return the verifier that the cluster stores."""
         return Verifier(self.created, hashlib.sha256(self._key(b"client key")).digest(), self._key(b"server key"))
 
     def proof(self, transcript: bytes) -> bytes:
-        """Return the proof of the end that calls."""
+        """Return the client's proof."""
         return _xor(self._key(b"client key"), _mac(self.verifier().stored_key, b"caller" + transcript))
 
     def _key(self, purpose: bytes) -> bytes:
-        return _mac(self.text().encode(), purpose)  # of the whole text: with another date it is another token
+        return _mac(self.text().encode(), purpose)  # keyed by the whole token, so the date cannot be altered
 
 
 def _mac(key: bytes, message: bytes) -> bytes:

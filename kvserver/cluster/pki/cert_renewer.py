@@ -1,10 +1,10 @@
-"""Keeps the files of a running member current: certificates, revocation lists, the authorities' keys, ``admin.env``.
+"""Keep a running member's certificates, revocation lists, CA keys and ``admin.env`` up to date.
 
-A member in touch with its cluster needs no token for any of it. One without a leader asks with the token whether it was
-removed, and for a certificate if its own has ended: the others may not be able to tell it over their own connections.
-It also asks who runs at the addresses of ``--join``: if the majority has moved, no leader can record the new addresses.
+A connected member needs no token for this. A leaderless member uses its token to ask whether it was removed and to
+renew an expired certificate, because its peers may be unable to reach it. It also queries the ``--join`` addresses: if
+a majority has moved, there is no leader to record the new addresses.
 
-Files are written on the loop: that is rare, and a thread could go on writing after the data was put aside.
+Files are written on the event loop. Writes are rare, and a thread could keep writing after the data was archived.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ log = logging.getLogger("kvserver.cluster.upkeep")
 
 
 def due_request(config: Config, home: Home) -> SigningRequest | None:
-    """Return the request for certificates if this machine needs new ones."""
+    """Return a signing request if this machine's certificates are missing or due for renewal."""
     if not (home.path / MEMBERS_CA).exists():
         return None
     hosts = addresses.hosts_of(config, (*config.initial_advertise_peer_urls, *home.record.peer_urls))
@@ -59,13 +59,13 @@ def due_request(config: Config, home: Home) -> SigningRequest | None:
 
 
 def renew_alone(config: Config, home: Home) -> None:
-    """Renew a voter's certificates if it is time. It needs nobody, so a cluster starts whose certificates all ended."""
+    """Renew a voter's certificates if due. This needs no peers, so a cluster can start after all have expired."""
     if home.has_keys() and (request := due_request(config, home)):
         _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request, member_id=home.record.id))
 
 
 def renew_at_start(config: Config, home: Home) -> None:
-    """Like :func:`renew_alone`, but a member whose CA has expired starts anyway: its data has to be backed up."""
+    """Like :func:`renew_locally`, but start even if the CA has expired, so that the data can be backed up."""
     try:
         renew_alone(config, home)
     except StartupError as error:
@@ -85,13 +85,13 @@ def _warn(trouble: str) -> None:
 
 @dataclass(slots=True)
 class Upkeep:
-    """Looks after one member.
+    """Renews one member's certificates and keeps its cluster state files current.
 
     Attributes:
-        given: the configuration as it was given.
-        config: the one that the member runs with.
-        on_removed: called when another member says that this one was removed.
-        on_located: called with the id of another member and the peer URLs at which it says that it runs.
+        given: The configuration as provided by the operator.
+        config: The effective configuration.
+        on_removed: Called when a peer reports that this member was removed.
+        on_located: Called with a peer's ID and the peer URLs that it reports for itself.
     """
 
     given: Config
@@ -108,7 +108,7 @@ class Upkeep:
     _paused_until: float = 0.0
 
     async def run(self) -> None:
-        """Look again and again, until cancelled; each trouble is logged when it begins."""
+        """Reconcile periodically until cancelled. Each problem is logged when it first appears."""
         while True:
             await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
             try:
@@ -120,7 +120,7 @@ class Upkeep:
             self._told = troubles
 
     def offer_admin_env(self) -> None:
-        """Write ``admin.env`` once, if the member's client port is secured by the cluster's authorities."""
+        """Write ``admin.env`` once, if the member's client port is secured by the cluster's CAs."""
         given, home = self.given, self.home
         has_own = not given.cert_dir and (given.cert_file or given.trusted_ca_file)
         if not (self._has_admin_env or has_own) and (home.path / "admin.crt").exists():
@@ -130,12 +130,12 @@ class Upkeep:
             log.info("kvctl and etcdctl work on this machine after: source %s", home.admin_env)
 
     async def _look(self) -> set[str]:
-        """Do what is due; return what a person has to see to."""
+        """Run the tasks that are due. Return the problems that need an operator."""
         renew_alone(self.config, self.home)
         if self.engine.is_leaderless:
             return await self._report_back() if self.given.join else set()
         if not self.engine.background_tasks.is_published:
-            return set()  # it is catching up: its settings may be older than its files
+            return set()  # still catching up: its settings may be older than its files
         if not self.ledger.has_begun:
             return set()  # a new cluster has not stored its first token yet
         await self._keep_record()
@@ -144,7 +144,7 @@ class Upkeep:
         return {self._token_trouble(), self._revocation_trouble()} - {""}
 
     def note_first_token(self) -> None:
-        """Give a member that began by a list its record as soon as there is a token: its next start may use that."""
+        """Write a statically bootstrapped member's record once there is a token, so it can restart with ``--join``."""
         if self.ledger.has_begun and not self.home.record.cluster_id:
             try:
                 self.home.save(self._listed_record())
@@ -152,9 +152,9 @@ class Upkeep:
                 _warn(str(error))
 
     def store_revocations(self) -> None:
-        """Write the revocation lists as they are applied, so that a member that has caught up also enforces them.
+        """Write revocation lists as they are applied, so that a member that has caught up also enforces them.
 
-        Lists only grow. While the log is replayed, the settings may be older than the files, which then stay.
+        Lists only grow. During WAL replay the settings may be older than the files, in which case the files are kept.
         """
         try:
             for name, text in only(self.ledger.authorities(), (MEMBERS_REVOKED, CLIENTS_REVOKED)).items():
@@ -165,7 +165,7 @@ class Upkeep:
             _warn(str(error))  # the next round writes them again
 
     def _listed_record(self) -> MachineRecord:
-        """Return the record with which a member that began by a list can go on with ``--join``."""
+        """Return the record that lets a statically bootstrapped member switch to ``--join``."""
         config, engine = self.config, self.engine
         own = engine.machine.membership.get(engine.member_id)
         if own is None:
@@ -179,7 +179,7 @@ class Upkeep:
         )
 
     async def _keep_record(self) -> None:
-        """Keep the record and the addresses of the others current, and tell the cluster of a new address."""
+        """Update the record and the stored peer addresses, and report a changed address to the cluster."""
         config, engine, record = self.config, self.engine, self.home.record
         peer_urls = config.initial_advertise_peer_urls
         if self.given.join:
@@ -211,12 +211,12 @@ class Upkeep:
         self.offer_admin_env()
 
     def _request(self) -> SigningRequest | None:
-        """Return what to have another member sign now, if anything."""
+        """Return the signing request to send to another member now, if any."""
         is_paused = asyncio.get_running_loop().time() < self._paused_until
         return None if is_paused else due_request(self.config, self.home)
 
     def _take(self, files: PemFiles) -> None:
-        """Keep what another member has signed; if that is due already, asking again at once would not help."""
+        """Store certificates signed by another member. Back off if they are already due for renewal."""
         _keep(self.home, files)
         if due_request(self.config, self.home):
             self._paused_until = asyncio.get_running_loop().time() + limits.JOIN_RENEWAL_PAUSE_SECONDS
@@ -229,10 +229,10 @@ class Upkeep:
                 return ""
         except ConfigError as error:
             return f"{error}; without a token this machine cannot join again after a loss"
-        return f"the token in {path} does not count in this cluster, so this machine cannot join again after a loss"
+        return f"the token in {path} is not valid in this cluster, so this machine cannot join again after a loss"
 
     def _revocation_trouble(self) -> str:
-        """Return what to do if the cluster has revoked more than the lists in this member's own flags have."""
+        """Return advice if the revocation lists in this member's flags lack entries that the cluster has revoked."""
         wanted, path = self.ledger.authorities().get(CLIENTS_REVOKED), self.config.client_tls.crl_file
         if not wanted or path == str(self.home.path / CLIENTS_REVOKED):
             return ""
@@ -246,7 +246,7 @@ class Upkeep:
             return trouble
 
     async def _report_back(self) -> set[str]:
-        """Ask the other machines, one after the other, what has become of this member."""
+        """Ask the other machines in turn whether this member was removed, and for a renewal if one is due."""
         config, engine, home = self.config, self.engine, self.home
         token = JoinToken.read(self.given.token_file)
         signing = self._request()
@@ -276,11 +276,11 @@ class Upkeep:
         return failures if signing else set()
 
     async def _locate_members(self, urls: Sequence[str], token: JoinToken) -> None:
-        """Report the members that run at other peer URLs than the log says."""
+        """Report the members whose peer URLs differ from the recorded ones."""
         answers, _ = await ask_standings(urls, token)
         standings = [Standing.from_fields(answer["standing"]) for answer in answers.values() if answer["standing"]]
         machines = {one.machine for one in standings if one.cluster_id == self.engine.machine.headers.cluster_id}
         for member in self.engine.machine.membership.members():
             places = {machine.peer_urls for machine in machines if machine.id == member.member_id}
-            if len(places) == 1 and member.peer_urls not in places:  # of two, one is a clone
+            if len(places) == 1 and member.peer_urls not in places:  # two locations would mean a clone
                 self.on_located(member.member_id, places.pop())

@@ -1,7 +1,7 @@
-"""The cluster as a certificate authority: any member may be asked, and those without the keys ask the leader.
+"""The cluster as a CA. Any member accepts signing requests; one without the CA keys forwards them to the leader.
 
-The leader sends the keys to a spare that it has promoted, and a voter that lacks them asks the others. They come in a
-call of their own to its address, not as the answer, so nobody gets them by naming a voter's id.
+The leader sends the keys to each spare that it promotes, and a voter that lacks them requests them from the others.
+They are sent in a separate call to the voter's address, not in the response, so spoofing a voter's ID gains nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger("kvserver.cluster.signer")
 
 
 class Signer:
-    """Signs and revokes for one member; refusals are ``KvError``."""
+    """Signs and revokes certificates on one member. Failures raise ``KvError``."""
 
     def __init__(self, engine: Engine, home: Home, ledger: TrustLedger) -> None:
         self._engine = engine
@@ -39,28 +39,28 @@ class Signer:
         engine.register_call(leader_calls.TAKE_KEYS, partial(_answer, self._take_keys))
 
     def check_signs(self) -> None:
-        """Refuse if the cluster has no authorities."""
+        """Raise if the cluster has no CAs."""
         if not self._ledger.authorities():
             raise KvError(
-                "the cluster signs no certificates: give it the authorities of 'kvserver cert init DIR' with "
-                "'kvserver cert restore DIR' on a voter, or go on making certificates yourself",
+                "the cluster signs no certificates: import the CAs of 'kvserver cert init DIR' with "
+                "'kvserver cert restore DIR' on a voter, or keep issuing certificates yourself",
                 Code.FAILED_PRECONDITION,
             )
 
     async def machine(self, request: SigningRequest, member_id: int) -> PemFiles:
-        """Return the certificates of a member's machine, and the authorities' public files."""
+        """Issue a machine's certificates and return them with the public CA files."""
         files = await self._sign({"machine": asdict(request), "member_id": member_id})
         await self._ledger.note_issued(files.values(), holder_of("members", request.name), member_id)
         return self._ledger.authorities() | files
 
     async def client(self, key: str, name: str, days: int, *, names_user: bool) -> PemFiles:
-        """Return ``client.crt`` for a public key, and the authorities' public files."""
+        """Issue ``client.crt`` for a public key and return it with the public CA files."""
         files = await self._sign({"client": {"key": key, "name": name, "days": days, "names_user": names_user}})
         await self._ledger.note_issued(files.values(), holder_of("clients", name))
         return self._ledger.authorities() | files
 
     async def revoke(self, name: str) -> int:
-        """Revoke the certificates of a client, or of former members of a name; return how many they are."""
+        """Revoke the certificates of a client, or of former members with this name. Return their number."""
         kind, _, rest = name.rpartition("/")
         holders = [holder_of(one, rest) for one in ([kind] if kind else ["clients", "members"])]
         found = [entry for entry in self._ledger.issued() if entry[1] in holders]
@@ -81,7 +81,7 @@ class Signer:
         return len(serials)
 
     def ask_for_keys(self) -> None:
-        """Have the other voters send the keys, if this member votes and lacks them."""
+        """Request the CA keys from the other voters, if this member is a voter and lacks them."""
         engine = self._engine
         voters = set(engine.machine.conf_state.voters)
         if engine.member_id in voters and not self._home.has_keys():
@@ -89,7 +89,7 @@ class Signer:
                 engine.transport.call(voter, leader_calls.WANT_KEYS, orjson.dumps({"id": engine.member_id}), _note)
 
     def share_keys(self, member_id: int) -> None:
-        """Send the keys to a new voter, if this member has them: its disk may be the only one that does."""
+        """Send the CA keys to a new voter if this member has them, since this may be the only copy."""
         if self._ledger.authorities() and self._home.has_keys():
             _answer(self._send_keys, orjson.dumps({"id": member_id}), _note)
 
@@ -113,8 +113,8 @@ class Signer:
     def _keys(self) -> PemFiles:
         if not self._home.has_keys():
             raise KvError(
-                f"{self._engine.settings.name} has not got the authorities' keys yet; if no voter has them, put them "
-                "back with 'kvserver cert restore DIR'",
+                f"{self._engine.settings.name} does not have the CA keys yet; if no voter has them, restore "
+                "them with 'kvserver cert restore DIR'",
                 Code.UNAVAILABLE,
             )
         return self._home.read(*KEYS)
@@ -122,7 +122,7 @@ class Signer:
     def _send_keys(self, order: Json) -> PemFiles:
         member = self._engine.machine.membership.get(order["id"])
         if member is None or member.is_learner or any(are_plain([url]) for url in member.peer_urls):
-            raise KvError("the authorities' keys go to voters only, and only over TLS", Code.PERMISSION_DENIED)
+            raise KvError("the CA keys go to voters only, and only over TLS", Code.PERMISSION_DENIED)
         self._engine.transport.call(member.member_id, leader_calls.TAKE_KEYS, orjson.dumps(self._keys()), _note)
         return {}
 
@@ -130,12 +130,12 @@ class Signer:
         if not self._home.has_keys():
             Authorities(self._ledger.authorities() | only(keys, KEYS))
             self._home.write(only(keys, KEYS))
-            log.info("got the authorities' keys, as a voter")
+            log.info("received the CA keys as a voter")
         return {}
 
 
 def _answer(work: Callable[[Json], PemFiles], payload: bytes, done: Done) -> None:
-    """Answer a call of another member; nothing in it may end this one."""
+    """Handle a peer's call. Errors are returned to the caller and must never crash this member."""
     result: Result
     try:
         result = orjson.dumps(work(orjson.loads(payload)))
@@ -148,4 +148,4 @@ def _answer(work: Callable[[Json], PemFiles], payload: bytes, done: Done) -> Non
 
 def _note(result: Result) -> None:
     if isinstance(result, KvError):
-        log.debug("the authorities' keys were not passed on, and will be asked for again: %s", result)
+        log.debug("the CA keys were not transferred and will be requested again: %s", result)

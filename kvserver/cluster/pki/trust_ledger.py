@@ -1,12 +1,12 @@
-"""Whom a cluster trusts, as a part of its replicated settings.
+"""A cluster's tokens, CAs and issued certificates, stored in its replicated settings.
 
-    since                when it got its first token; keeps the settings from ever being empty again
-    token/<id>           the verifier of each token that counts
-    authority/<file>     the authorities' certificates and revocation lists
-    issued/<serial>      whose certificate that is, to revoke it: clients/NAME or members/NAME, and the member's id
-    expires/<serial>     when it expires, in seconds since 1970; missing for those that 0.3.0 issued to clients
+    since                creation time of the first token; keeps the settings from ever being empty again
+    token/<id>           the verifier of each valid token
+    authority/<file>     the CA certificates and revocation lists
+    issued/<serial>      the holder, for revocation: clients/NAME or members/NAME, and the member ID
+    expires/<serial>     the expiry as a Unix timestamp; missing for client certificates issued by 0.3.0
 
-Releases up to 0.2.0 end when they meet a setting, so the first one waits until every member says that it knows them.
+Releases up to 0.2.0 exit on any setting, so the first one is written only after every member confirms support.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from kvserver.security.settings import CLIENTS_REVOKED, MEMBERS_REVOKED
 SINCE, TOKEN, AUTHORITY, _ISSUED, _EXPIRES = "since", "token/", "authority/", "issued/", "expires/"
 
 FORMER_MEMBER = -1
-"""In the place of a member's id: the certificate is from before a restore, so no present member uses it."""
+"""Placeholder for a member ID: the certificate predates a restore, so no current member uses it."""
 
 UNRECORDED = (
     "This cluster was restored: certificates issued after the last 'kvserver cert save' may be unknown to it, and stay "
@@ -41,12 +41,12 @@ UNRECORDED = (
 
 
 def holder_of(kind: str, name: str) -> str:
-    """Return one word for one of the ``clients`` or ``members``."""
+    """Return the holder name, without whitespace, for one of the ``clients`` or ``members``."""
     return f"{kind}/{quote(name, safe='@')}"
 
 
 def authority_settings(files: Mapping[str, str], member_id: int = 0) -> dict[str, str]:
-    """Return the settings for the files of authorities but their keys; what they issued gets ``member_id``."""
+    """Return the settings for a set of CA files, excluding keys. Issued certificates are assigned ``member_id``."""
     settings = {AUTHORITY + name: text for name, text in only(files, PUBLIC).items()}
     for holder, serial, *expiry in filter(None, map(str.split, files.get(ISSUED, "").splitlines())):
         settings[f"{_ISSUED}{int(serial, 16):x}"] = f"{holder} {member_id:x}"
@@ -56,32 +56,32 @@ def authority_settings(files: Mapping[str, str], member_id: int = 0) -> dict[str
 
 
 class TrustLedger:
-    """Reads and changes these settings on one member. What waits for the cluster raises ``KvError``."""
+    """Reads and writes the trust settings on one member. Methods that need the cluster raise ``KvError``."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     @property
     def has_begun(self) -> bool:
-        """Whether the cluster has had a token, as far as this member has applied the log."""
+        """Whether the cluster has ever had a token, according to this member's applied state."""
         return SINCE in self._engine.machine.membership.settings
 
     def tokens(self) -> list[Verifier]:
-        """Return the tokens that count, the oldest first."""
+        """Return the valid tokens, oldest first."""
         return sorted(map(Verifier.decode, self._below(TOKEN).values()), key=lambda token: token.created)
 
     def authorities(self) -> PemFiles:
-        """Return the public files of the authorities; none if the cluster signs nothing."""
+        """Return the public CA files. Empty if the cluster has no CAs."""
         return only(self._below(AUTHORITY), PUBLIC)
 
     def issued(self) -> list[tuple[int, str, int]]:
-        """Return serial number, holder and member id of each certificate; the id is 0 where there is none."""
+        """Return the serial number, holder and member ID (0 if none) of each issued certificate."""
         entries = ((serial, *text.split()) for serial, text in self._below(_ISSUED).items())
         return [(int(serial, 16), holder, int(member_id, 16)) for serial, holder, member_id in entries]
 
     @property
     def is_restored(self) -> bool:
-        """Whether the list of issued certificates began with a saved one, which may have been out of date."""
+        """Whether the list of issued certificates was restored from a saved copy, which may have been out of date."""
         return any(member_id == FORMER_MEMBER for _, _, member_id in self.issued())
 
     def issued_text(self) -> str:
@@ -104,11 +104,11 @@ class TrustLedger:
         ]
 
     async def catch_up(self) -> None:
-        """Return when this member knows all changes that were acknowledged before."""
+        """Wait until this member has applied all previously acknowledged changes."""
         await outcome(lambda _, done: self._engine.read(lambda error: done(error or b"")), b"")
 
     async def note_issued(self, certificates: Iterable[str], holder: str, member_id: int = 0) -> None:
-        """Note whose certificates these are, unless that is known."""
+        """Record the holder of these certificates, unless already recorded."""
         entries: dict[str, str] = {}
         for certificate in certificates:
             serial = f"{serial_of(certificate):x}"
@@ -118,11 +118,11 @@ class TrustLedger:
             await self.change(entries)
 
     async def begin(self, settings: Mapping[str, str | None]) -> None:
-        """Write the first settings, if nobody else has; all members have to know settings."""
+        """Write the initial settings, unless another member has. All members must support settings."""
         await self._propose({SINCE: str(int(time.time())), **settings}, {SINCE: None})
 
     async def change(self, changes: Mapping[str, str | None], expected: Mapping[str, str | None] | None = None) -> None:
-        """Change settings; the arguments are those of ``formats.encode_settings``."""
+        """Change settings. The arguments are those of ``log_records.encode_settings``."""
         if self.has_begun:
             await self._propose(changes, expected)
             return
@@ -133,11 +133,11 @@ class TrustLedger:
         await self.begin(changes)
 
     async def _why_not(self, member: Member) -> str:
-        """Return why a member is not known to understand settings; empty if it is."""
+        """Return why a member may not support settings, or "" if it does."""
         try:
             await outcome(partial(self._engine.transport.call, member.member_id, leader_calls.KNOWS_SETTINGS), b"")
         except KvError as error:
-            reason = "runs an older one" if isinstance(error, errors.NotCapableError) else "does not answer"
+            reason = "runs an older one" if isinstance(error, errors.NotCapableError) else "does not respond"
             return f"{member.name or member.peer_urls[0]} {reason}"
         return ""
 
