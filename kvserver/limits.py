@@ -201,7 +201,7 @@ TLS_HANDSHAKES_SLICE_SECONDS = 0.0003
 quickly, with little delay for established connections.
 """
 
-DISMISSAL_SECONDS = 1.0
+REJECT_LINGER_SECONDS = 1.0
 """How long to drain a rejected connection. Closing it with unread data would send a reset, and the client would lose
 the reason.
 """
@@ -437,7 +437,7 @@ PEER_CONNECTIONS_MAX = 1000
 PEER_PAGE_BYTES_MAX = 1024 * 1024
 """Maximum HTTP response size on the peer port: enough to list a thousand members."""
 
-PEER_STRANGERS_MAX = 8
+PEER_UNKNOWN_MAX = 8
 """Maximum connected peers that are not in the membership yet. No more are ever added at once."""
 
 PEER_REFUSALS_NOTED = 1000
@@ -452,7 +452,7 @@ RESTORE_BUMP_REVISIONS = 1_000_000_000
 RESTORE_RETRY_SECONDS = 0.5
 """How often a restored member checks whether its clock has been set."""
 
-JOIN_TOKEN_FOUNDING_SECONDS = 86_400
+JOIN_TOKEN_BOOTSTRAP_SECONDS = 86_400
 """How long a new token can bootstrap a cluster. After that, losing all disks is an error, not a new empty cluster."""
 
 JOIN_CONNECT_SECONDS = 2.0
@@ -467,7 +467,7 @@ JOIN_PAUSE_SECONDS_MIN, JOIN_PAUSE_SECONDS_MAX = 0.03, 1.0
 JOIN_CONNECTIONS_MAX = 100
 """Maximum concurrent join connections. Excess connections are closed, and their machines retry."""
 
-JOIN_UPKEEP_SECONDS = 0.5
+JOIN_POLL_SECONDS = 0.5
 """How often a member checks that its certificates, revocation lists and keys are current."""
 
 JOIN_CLONE_CHECK_SECONDS = 10.0
@@ -496,13 +496,13 @@ PEER_PINGS_LOST_MAX = 5
 minutes that TCP takes, but a briefly stalled peer may keep its connections.
 """
 
-FOUNDING_SECONDS_MAX = 1.0
+BOOTSTRAP_PROBE_SECONDS_MAX = 1.0
 """How long a member of a new cluster probes for running peers. They either respond promptly or are not up yet."""
 
 JOINING_SECONDS_MAX = 10.0
 """How long a joining member tries to reach the existing cluster before it fails."""
 
-WAITING_NEWS_SECONDS = 5.0
+WAITING_LOG_SECONDS = 5.0
 """How often a starting member logs that it is waiting for its peers. Longer than an election."""
 
 CORRUPTION_ATTEMPTS_MAX = 5
@@ -525,10 +525,10 @@ REMOVED_ELECTION_TIMEOUTS = 5
 missed the change time to request its vote and learn of it.
 """
 
-ASKED_LATELY_TICKS = 2
+RECENT_FORWARD_TICKS = 2
 """A member that forwarded a request within this many ticks is notified of commits immediately."""
 
-PEER_NEWS_SECONDS = 0.002
+PEER_COMMIT_NOTIFY_SECONDS = 0.002
 """How long a commit notification may wait to piggyback on entries. A sequential writer sends its next request within
 this time.
 """
@@ -558,7 +558,7 @@ GC_YOUNG_OBJECTS_AT_START = 1_000_000
 MVCC_SLICE_RECORDS = 256
 """Records read per slice of long store work (large ranges, sorting, restoring): up to 1 ms."""
 
-ANSWER_PART_BYTES = 512 * 1024
+RESPONSE_PART_BYTES = 512 * 1024
 """Larger responses are sent in parts of about this size instead of being copied into one buffer."""
 
 MVCC_COMPACTION_SLICE_RECORDS = 128
@@ -622,13 +622,13 @@ RAFT_LOG_SLACK_BYTES = 256 * 1024
 THREAD_SWITCH_SECONDS = 0.00005
 """The interpreter's thread switch interval. Python's default is 100 times longer."""
 
-AWAKE_SECONDS = 0.00006
+BUSY_POLL_SECONDS = 0.00006
 """How long the event loop busy-polls for a fast client's next request before sleeping. It takes 10 to 40 us."""
 
-AWAKE_GAP_SECONDS = 0.0002
+BUSY_POLL_GAP_SECONDS = 0.0002
 """A client counts as fast if its next request follows a response within this time, including the loop's wakeup."""
 
-AWAKE_CREDIT_MAX = 8
+BUSY_POLL_CREDIT_MAX = 8
 """Maximum credit from fast requests, which pays for one or two unsuccessful busy polls."""
 
 LEARNERS_MAX = 1
@@ -637,7 +637,7 @@ LEARNERS_MAX = 1
 LEARNER_READY_FRACTION = 0.9
 """Fraction of the leader's log that a learner needs for promotion. A lagging voter would slow or stall the quorum."""
 
-HEALING_LOOK_SECONDS = 0.25
+HEALING_POLL_SECONDS = 0.25
 """How often the leader of a self-healing cluster checks its members."""
 
 HEALING_LAPSE_SECONDS = 2.0
@@ -646,7 +646,7 @@ HEALING_LAPSE_SECONDS = 2.0
 HEALING_NAMESAKE_SECONDS = 10.0
 """How long a member must have been silent before an empty machine with its name or address is admitted."""
 
-HEALING_WELL_SECONDS = 10.0
+HEALING_HEALTHY_SECONDS = 10.0
 """How long a spare must keep up before it can be promoted. A flapping spare is not a useful replacement."""
 
 HEALING_FORGET_SECONDS = 300.0
@@ -672,7 +672,7 @@ Shorter than the 5 s client timeout, so that clients see the reason.
 TOKENS_MAX = 100_000
 """Maximum stored auth tokens, about 200 bytes each. The least recently used are evicted first."""
 
-TOKENS_A_ENTRY_MAX = 4096
+TOKENS_PER_ENTRY_MAX = 4096
 """Maximum tokens whose use is recorded in one log entry: 150 KB, which fits one append."""
 
 CALLERS_KNOWN_MAX = 20_000
@@ -698,12 +698,12 @@ PASSWORDS_KNOWN_MAX = 1000
 SLOW_REQUEST_SECONDS = 0.3
 """A request that takes longer is logged: etcd's default."""
 
-SIGHTINGS_MAX = 240_000
+REVISION_TIMES_MAX = 240_000
 """Maximum entries in the revision time index, one per second with writes (5 MB). When it is full, the oldest quarter is
 thinned to one per hour, and two days stay exact.
 """
 
-SIGHTING_SECONDS_MAX = 0.5
+REVISION_TIME_CONFIRM_SECONDS_MAX = 0.5
 """A revision gets no timestamp if the leader took longer than this to confirm it, since it may be stale."""
 
 LOCATED_REVISIONS_MAX = 1000

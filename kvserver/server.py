@@ -54,7 +54,7 @@ from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import GrpcServer
 
 if TYPE_CHECKING:
-    from kvserver.cluster.manager import Attendant
+    from kvserver.cluster.manager import ClusterManager
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ class Server:
         self._given = config
         self.config = config
         """The effective configuration. With ``--join``, the name, URLs and certificates are filled in at startup."""
-        self._attendant: Attendant | None = None
+        self._cluster_manager: ClusterManager | None = None
         self._rejoining: asyncio.Task[None] | None = None
         self._is_serving = False
         self._fs = fs or OsFileSystem()
@@ -96,7 +96,7 @@ class Server:
         self._checking: asyncio.Task[None] | None = None
         self._backing_up: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
-        self._sighting: asyncio.Task[None] | None = None
+        self._indexing_times: asyncio.Task[None] | None = None
         self._revision_times: RevisionTimes | None = None
         self._closed: asyncio.Future[None] | None = None
         self._service: NodeService | None = None
@@ -141,12 +141,12 @@ class Server:
             signed_tokens = SignedTokens.configured(self.config.auth_token)
             identity = None
             if self._given.join:
-                self.config, identity = await self._load_attendant().find_place(was_removed=was_removed)
+                self.config, identity = await self._load_cluster_manager().join(was_removed=was_removed)
             credentials = Credentials(self.config.peer_tls, connects=True)
-            expiries = ExpiryWatch(_encrypted_sides(self.config, credentials))
+            expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
             await expiries.poll()  # check first: with an expired certificate, a member cannot reach its peers
             self._watching = start_background_task(expiries.run(), "watches the ends of its certificates")
-            config = await self._take_place(credentials, identity)
+            config = await self._open_member(credentials, identity)
             network = self._network
             assert network is not None
             assembly = self._assembly
@@ -216,19 +216,19 @@ class Server:
                 on_removed=runner.end_removed,
             )
             engine.register_call(leader_calls.KNOWS_SETTINGS, lambda payload, done: done(b""))
-            if self._attendant is not None:
-                self._attendant.attend(config, engine, network, metrics, runner.end_removed)
-                self._attendant.watch_for_clones(config, engine, runner.receiver.fence)
+            if self._cluster_manager is not None:
+                self._cluster_manager.start(config, engine, network, metrics, runner.end_removed)
+                self._cluster_manager.watch_for_clones(config, engine, runner.receiver.fence)
             else:
-                machine.settings_listeners.append(self._attend_if_wanted)
-                self._attend_if_wanted()
+                machine.settings_listeners.append(self._start_manager_if_needed)
+                self._start_manager_if_needed()
             checks = CorruptionChecks(engine, config.request_timeout_seconds)
             runner.start()
             waiting = asyncio.create_task(_report_waiting(config))
             try:
                 await runner.ready
-                if self._attendant is not None:
-                    await self._attendant.finish_founding()
+                if self._cluster_manager is not None:
+                    await self._cluster_manager.finish_bootstrap()
             finally:
                 waiting.cancel()
             await bump_revision(engine)
@@ -250,7 +250,7 @@ class Server:
                 )
                 metrics.add_source(backups.samples)
                 self._backing_up = start_background_task(backups.run(), "makes backups")
-            self._sighting = start_background_task(revision_times.run(), "notes when revisions were written")
+            self._indexing_times = start_background_task(revision_times.run(), "notes when revisions were written")
             runner.check()
             if engine.knows_removed and self._given.join:
                 raise MemberRemovedError("the member was removed while it started")
@@ -261,7 +261,7 @@ class Server:
         self._is_serving = True
         log.info("ready to serve client requests")
 
-    async def _take_place(self, credentials: Credentials, identity: bootstrap.Identity | None) -> Config:
+    async def _open_member(self, credentials: Credentials, identity: bootstrap.Identity | None) -> Config:
         """Determine this member's identity, bind its peer ports and open its data directory.
 
         Peers are queried before listening. Otherwise, members that start together would wait for each other.
@@ -270,29 +270,29 @@ class Server:
             The configuration with the bound peer ports.
         """
         config = self.config
-        view = None if identity else await self._ask_others(config, credentials)
+        view = None if identity else await self._fetch_cluster_view(config, credentials)
         self._network = network = Network(
             config.peer_listen_urls,
             clock=self._clock,
             rng=self._rng,
             credentials=credentials,
             reuse_port=config.socket_reuse_port,
-            join=self._take_joining,
+            join=self._accept_join,
         )
         network.bind()
         config = config.with_bound_peers(network.urls)
         self._assembly = assemble(config, self._fs, self._rng, view, identity)
         return config
 
-    async def _ask_others(self, config: Config, credentials: Credentials) -> ClusterView | None:
+    async def _fetch_cluster_view(self, config: Config, credentials: Credentials) -> ClusterView | None:
         """Fetch the cluster's membership from the peers, unless this member already knows it."""
         urls = whom_to_ask(config, self._fs)
         if config.initial_cluster_state == "new":
-            return await fetch_view(urls, limits.FOUNDING_SECONDS_MAX, credentials)
-        patience = self._clock.monotonic() + limits.JOINING_LAG_SECONDS
+            return await fetch_view(urls, limits.BOOTSTRAP_PROBE_SECONDS_MAX, credentials)
+        deadline = self._clock.monotonic() + limits.JOINING_LAG_SECONDS
         while True:
             view = await fetch_view(urls, limits.JOINING_SECONDS_MAX, credentials)
-            if view is None or is_expected(config, view) or self._clock.monotonic() > patience:
+            if view is None or is_expected(config, view) or self._clock.monotonic() > deadline:
                 return view
             await asyncio.sleep(config.heartbeat_interval / 1000)
 
@@ -309,18 +309,20 @@ class Server:
             self._set_closed()
 
     async def _stop_member(self) -> None:
-        attendant, self._attendant = self._attendant, None
+        manager, self._cluster_manager = self._cluster_manager, None
         tasks = [
-            task for task in (self._checking, self._backing_up, self._sighting, self._watching) if task is not None
+            task
+            for task in (self._checking, self._backing_up, self._indexing_times, self._watching)
+            if task is not None
         ]
-        self._checking = self._backing_up = self._sighting = self._watching = None
+        self._checking = self._backing_up = self._indexing_times = self._watching = None
         web, self._web = self._web, None
         network, self._network = self._network, None
         runner, self._runner = self._runner, None
         assembly, self._assembly = self._assembly, None
         async with AsyncExitStack() as stack:  # run every step, even if one fails
-            if attendant is not None:
-                stack.callback(attendant.close)
+            if manager is not None:
+                stack.callback(manager.close)
             if assembly is not None:
                 stack.callback(assembly.data_dir.lock.release)
                 stack.callback(assembly.data_dir.wal.close)
@@ -336,8 +338,8 @@ class Server:
                 stack.callback(assembly.engine.stop)
             for task in tasks:
                 task.cancel()
-            if attendant is not None:
-                await attendant.stop()
+            if manager is not None:
+                await manager.stop()
             if web is not None:  # drain clients first, so that they move to another member instead of getting errors
                 await web.drain(limits.SHUTDOWN_GRACE_SECONDS)
             if runner is not None:
@@ -385,32 +387,32 @@ class Server:
 
     # -- internals ------------------------------------------------------------------------------------------------
 
-    def _load_attendant(self) -> Attendant:
-        from kvserver.cluster.manager import Attendant  # lazy import: most nodes have no join token
+    def _load_cluster_manager(self) -> ClusterManager:
+        from kvserver.cluster.manager import ClusterManager  # lazy import: most nodes have no join token
 
-        self._attendant = Attendant(self._given, self._clock, self._rng)
-        return self._attendant
+        self._cluster_manager = ClusterManager(self._given, self._clock, self._rng)
+        return self._cluster_manager
 
-    def _attend_if_wanted(self, *, is_asked: bool = False) -> None:
+    def _start_manager_if_needed(self, *, is_asked: bool = False) -> None:
         """Without ``--join``, start the cluster manager once the cluster has a token or a local command needs it."""
-        if self._attendant or not (self._assembly and self._network and self._web and self._runner):
+        if self._cluster_manager or not (self._assembly and self._network and self._web and self._runner):
             return
         engine = self._assembly.engine
         if engine.machine.membership.settings or (is_asked and (self.config.data_path / CLUSTER_FOLDER).exists()):
             config = self.config.with_bound_peers(self._network.urls)
             try:
-                self._load_attendant().attend(
+                self._load_cluster_manager().start(
                     config, engine, self._network, self._web.metrics, self._runner.end_removed
                 )
             except (StartupError, OSError):
                 log.exception("this member no longer looks after its cluster; restart it")
 
-    def _take_joining(self, sock: socket.socket, peer: str) -> None:
-        self._attend_if_wanted(is_asked=True)
-        if self._attendant is None:
+    def _accept_join(self, sock: socket.socket, peer: str) -> None:
+        self._start_manager_if_needed(is_asked=True)
+        if self._cluster_manager is None:
             sock.close()
         else:
-            self._attendant.take(sock, peer)
+            self._cluster_manager.take(sock, peer)
 
     async def _rejoin(self) -> None:
         try:
@@ -443,14 +445,14 @@ class Server:
 async def _report_waiting(config: Config) -> None:
     """Periodically log that startup is waiting for a leader, with this member's advertised URLs."""
     while True:
-        await asyncio.sleep(limits.WAITING_NEWS_SECONDS)
+        await asyncio.sleep(limits.WAITING_LOG_SECONDS)
         log.warning(
             "no leader yet: a majority of the members must be running and able to reach this one's advertised URLs",
             extra={"advertised": config.initial_advertise_peer_urls, "listening": config.listen_peer_urls},
         )
 
 
-def _encrypted_sides(config: Config, peers: Credentials) -> list[Credentials]:
+def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
     """Return the credentials in use. Certificate files may be configured even for ports without TLS."""
     sides = []
     for_clients = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import yaml
 
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.config import Config
 from kvserver.config.join_flags import founders_expected
 from kvserver.node.start.bootstrap import found
@@ -44,7 +44,7 @@ def check_cluster(members: list[Config], *, size: int) -> None:
 def check_joining(config: Config, hosts: list[str], environment: dict[str, str], tmp_path: Path) -> None:
     """Check that a line founds a cluster of these hosts, and that the variables name the files of admin.env."""
     assert (list(config.join), founders_expected(config), config.notices) == (hosts, 3, ())
-    home = Home(tmp_path)
+    home = ClusterDir(tmp_path)
     home.write_admin_env(["https://127.0.0.1:2379"])
     assert exported(home.admin_env.read_text().replace(str(tmp_path), config.data_dir)).items() <= environment.items()
 

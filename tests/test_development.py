@@ -78,7 +78,7 @@ def test_a_secure_cluster_says_what_clients_need(tmp_path: Path) -> None:
     assert needed["ETCDCTL_ENDPOINTS"].startswith("https://")
     places = places_of(tmp_path / "data", None, None)
     assert places[0].secure
-    with pytest.raises(StartupError, match="was made without"):
+    with pytest.raises(StartupError, match="was created without TLS"):
         (tmp_path / "plain").mkdir()
         places_of(tmp_path / "plain", 1, None)
         places_of(tmp_path / "plain", None, None, True)
@@ -124,7 +124,7 @@ def test_every_member_gets_flags_that_it_accepts() -> None:
 def test_a_bare_number_is_not_passed_on_to_the_members(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["5"])
-    assert "'5' is no flag; the number of members is --size" in capsys.readouterr().err
+    assert "'5' is not a flag; set the number of members with --size" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrong", [["--size=0"], ["--size=x"], ["--client-port-base=70000"], ["--colour"]])

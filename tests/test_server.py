@@ -31,7 +31,7 @@ class Listener(logging.Handler):
 
 @pytest.mark.asyncio
 async def test_a_member_that_waits_for_the_others_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "WAITING_NEWS_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "WAITING_LOG_SECONDS", 0.01)
     here, other = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     config = Config(
         name="a",

@@ -67,7 +67,7 @@ class SharedEvents:
         self.revision = revision
         self.header = header
         self.size = len(header) + sum(map(len, events))
-        self.joined = b"".join(events) if self.size <= limits.ANSWER_PART_BYTES else b""
+        self.joined = b"".join(events) if self.size <= limits.RESPONSE_PART_BYTES else b""
         self.parts = [self.joined] if self.joined else events  # the store already joins very large batches
 
 

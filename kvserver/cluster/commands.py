@@ -17,8 +17,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from kvserver.cluster.bootstrap import initial_state
-from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, Home
-from kvserver.cluster.bootstrap.join_channel import Json, NoAnswerError, call
+from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, ClusterDir
+from kvserver.cluster.bootstrap.join_channel import Json, NoResponseError, call
 from kvserver.cluster.bootstrap.join_tokens import NO_AUTHORITY, JoinToken
 from kvserver.cluster.ca import KEYS, MEMBERS_CA, SAVED, Authorities, fingerprint, only, read_files
 from kvserver.cluster.pki.trust_ledger import UNRECORDED
@@ -75,15 +75,15 @@ class LocalMember:
                 f"{f'{path} has no data of a member' if path else 'no member is named'}: run this on a member's "
                 "machine, with its --data-dir or after 'source admin.env'"
             )
-        self.home = Home(path)
+        self.home = ClusterDir(path)
         self._url = join_url(options.peer_address or self.home.read(OPERATOR_URL).get(OPERATOR_URL, "127.0.0.1"))
 
     def ask(self, what: str, **fields: object) -> Json:
         """Send a request to the member and return its response. Raises ``KvError`` on failure."""
         try:
             return asyncio.run(call(self._url, self.home.operator_token(), {"ask": what, **fields}))
-        except NoAnswerError as error:
-            raise NoAnswerError(
+        except NoResponseError as error:
+            raise NoResponseError(
                 f"the member of {self.home.data_path} does not respond at {error}. It must be running this "
                 "release; if it listens elsewhere, set --peer-address. 'kvserver token create --new' needs "
                 "no member"
@@ -160,7 +160,7 @@ def restore_parser() -> argparse.ArgumentParser:
 
 
 def _restore(options: argparse.Namespace) -> None:
-    home = Home(options.data_dir or _named_by_environment() or _DEFAULT_DATA)
+    home = ClusterDir(options.data_dir or _named_by_environment() or _DEFAULT_DATA)
     initial_state.stage(home, options.backup, options.authorities)
     print(f"{home.data_path} is ready. The cluster begins with the backup when all machines of --join have it and run.")
     if options.authorities is None:

@@ -16,8 +16,8 @@ from kvserver import errors, limits
 from kvserver.cluster.autopilot.healer import Healer
 from kvserver.cluster.autopilot.policy import SIZE
 from kvserver.cluster.bootstrap.addresses import are_plain
-from kvserver.cluster.bootstrap.cluster_dir import Home
-from kvserver.cluster.bootstrap.formation import Applicant, Standing
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
+from kvserver.cluster.bootstrap.formation import Applicant, MachineStatus
 from kvserver.cluster.bootstrap.join_channel import Json
 from kvserver.cluster.bootstrap.join_tokens import Verifier
 from kvserver.cluster.ca import (
@@ -43,11 +43,11 @@ from kvserver.system.bounded_input import read_file
 log = logging.getLogger("kvserver.cluster.registrar")
 
 
-class Registrar:
+class JoinServer:
     """Handles join requests and operator commands on one member."""
 
     def __init__(
-        self, config: Config, engine: Engine, home: Home, ledger: TrustLedger, signer: Signer, healer: Healer
+        self, config: Config, engine: Engine, home: ClusterDir, ledger: TrustLedger, signer: Signer, healer: Healer
     ) -> None:
         self._config = config
         self._engine = engine
@@ -76,7 +76,7 @@ class Registrar:
             return [Verifier.decode(first), self._operator]
         return [*self._ledger.tokens(), self._operator]
 
-    async def finish_founding(self) -> None:
+    async def finish_bootstrap(self) -> None:
         """Wait until a cluster bootstrapped by this member has its initial settings, or the member stops.
 
         Until then it looks like a cluster without a token, which cannot heal or be resized.
@@ -87,18 +87,18 @@ class Registrar:
                 await self.catch_up()
             except KvError as error:
                 log.info("the cluster's first settings are not stored yet: %s", error)
-                await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
+                await asyncio.sleep(limits.JOIN_POLL_SECONDS)
 
     async def catch_up(self) -> None:
         """Wait until the local settings are current. In a new cluster, write the initial settings."""
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
         await self._ledger.catch_up()
-        first, charter = self._home.record.first_token, self._home.record.promise
-        if first and charter and not self._ledger.has_begun:
+        first, proposal = self._home.record.first_token, self._home.record.promise
+        if first and proposal and not self._ledger.has_begun:
             settings = authority_settings(self._home.read(*SAVED), FORMER_MEMBER)
             settings[TOKEN + Verifier.decode(first).id] = first
-            settings[SIZE] = str(len(charter.founders))  # --force-new-cluster may have left fewer voters by now
+            settings[SIZE] = str(len(proposal.founders))  # --force-new-cluster may have left fewer voters by now
             try:
                 await self._ledger.begin(settings)
             except KvError as error:
@@ -150,7 +150,7 @@ class Registrar:
         return {
             "id": machine.id,
             "process": self.process_id,
-            "standing": Standing(machine, promise=self._home.record.promise, cluster_id=cluster_id),
+            "standing": MachineStatus(machine, promise=self._home.record.promise, cluster_id=cluster_id),
             "caller": host,
             "names": {url: one.name for one in engine.machine.membership.members() for url in one.peer_urls},
             "has_majority": bool(engine.raft.leader_id),

@@ -11,13 +11,13 @@ from dataclasses import replace
 from kvserver.cluster.autopilot.clone_detection import watch_for_clones
 from kvserver.cluster.autopilot.healer import Healer
 from kvserver.cluster.bootstrap import addresses, initial_state
-from kvserver.cluster.bootstrap.bootstrapper import Arrival
-from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, Home
-from kvserver.cluster.bootstrap.join_channel import Answerer, UnknownTokenError, call
+from kvserver.cluster.bootstrap.bootstrapper import Bootstrapper
+from kvserver.cluster.bootstrap.cluster_dir import OPERATOR_URL, ClusterDir
+from kvserver.cluster.bootstrap.join_channel import ChannelServer, UnknownTokenError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.cluster.ca import MEMBERS_CA
-from kvserver.cluster.join_server import Registrar
-from kvserver.cluster.pki.cert_renewer import Upkeep, renew_at_start
+from kvserver.cluster.join_server import JoinServer
+from kvserver.cluster.pki.cert_renewer import CertRenewer, renew_at_start
 from kvserver.cluster.pki.signer import Signer
 from kvserver.cluster.pki.trust_ledger import TrustLedger
 from kvserver.config import Config
@@ -36,7 +36,7 @@ from kvserver.system.runtime import Clock, Rng
 log = logging.getLogger("kvserver.cluster.attendant")
 
 
-class Attendant:
+class ClusterManager:
     """Manages one member's cluster. Call :meth:`join` (with ``--join``), :meth:`start`, :meth:`stop`, :meth:`close`.
 
     Args:
@@ -49,13 +49,13 @@ class Attendant:
         self._given = config
         self._clock = clock
         self._rng = rng
-        self._home = Home(config.data_path)
+        self._home = ClusterDir(config.data_path)
         self._lock: Lock | None = None
-        self._registrar: Registrar | None = None
-        self._answerer: Answerer | None = None
+        self._join_server: JoinServer | None = None
+        self._channel: ChannelServer | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def find_place(self, *, was_removed: bool) -> tuple[Config, Identity | None]:
+    async def join(self, *, was_removed: bool) -> tuple[Config, Identity | None]:
         """Wait until the machine has bootstrapped or joined a cluster.
 
         Args:
@@ -72,7 +72,7 @@ class Attendant:
         home.load()
         if was_removed or home.record.is_removed:
             # After an interrupted attempt, parts of the log may have been moved already.
-            home.put_aside(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
+            home.archive(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
         is_new = not has_log(fs, given.wal_path)
         if is_new:
             Pairing(fs, given.data_path, given.wal_path).check_without_log()
@@ -80,7 +80,7 @@ class Attendant:
                 raise ConfigError(f"--force-new-cluster needs a member's data, and {given.data_path} has none")
             home.create()
             if not home.record.cluster_id:
-                await Arrival(given, home, self._clock, self._rng).run()
+                await Bootstrapper(given, home, self._clock, self._rng).run()
         elif not home.record.cluster_id:
             raise ConfigError(
                 f"--data-dir={given.data_path} has no cluster that machines can join, and {given.wal_path} holds a "
@@ -88,7 +88,7 @@ class Attendant:
                 f"'kvserver token create --data-dir {given.data_path}'; to join another cluster, use empty directories"
             )
         elif given.force_new_cluster and not (home.path / FORCED).exists():
-            await self._refuse_beside_leader()
+            await self._check_no_live_cluster()
             if home.read(MEMBERS_CA) and not home.has_keys():  # only warn: a spare may have the last copy of the data
                 log.warning(
                     "this member lacks the CA keys, so no machine can join it: run 'kvserver cert restore "
@@ -105,7 +105,7 @@ class Attendant:
         renew_at_start(config, home)
         return self._first_start(config) if is_new else (config, None)
 
-    async def _refuse_beside_leader(self) -> None:
+    async def _check_no_live_cluster(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added on every machine."""
         token = JoinToken.read(self._given.token_file)
         for url in dict.fromkeys([*await addresses.join_urls(self._given), *self._home.others()]):
@@ -126,7 +126,7 @@ class Attendant:
         record = self._home.record
         if record.promise is None:
             return replace(config, initial_snapshot=""), Identity(record.cluster_id, record.id)
-        beginning = initial_state.beginning_of(self._given, self._home)
+        beginning = initial_state.initial_state_of(self._given, self._home)
         if beginning.content != record.content:
             raise ConfigError(
                 "this machine agreed to bootstrap its cluster with another backup or other certificates: "
@@ -135,7 +135,7 @@ class Attendant:
         identity = Identity(record.cluster_id, record.id, record.promise.members())
         return replace(config, initial_snapshot=beginning.backup), identity
 
-    def attend(
+    def start(
         self, config: Config, engine: Engine, network: Network, metrics: Metrics, on_removed: Callable[[], None]
     ) -> None:
         """Start serving join requests, renewing certificates and, while this member is the leader, healing the cluster.
@@ -160,41 +160,41 @@ class Attendant:
         healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
         healer.on_promoted = signer.share_keys
         metrics.add_source(healer.samples)
-        self._registrar = registrar = Registrar(config, engine, home, ledger, signer, healer)
-        upkeep = Upkeep(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
-        upkeep.offer_admin_env()
-        for listener in (upkeep.note_first_token, upkeep.store_revocations):
+        self._join_server = join_server = JoinServer(config, engine, home, ledger, signer, healer)
+        renewer = CertRenewer(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
+        renewer.offer_admin_env()
+        for listener in (renewer.note_first_token, renewer.store_revocations):
             listener()
             engine.machine.settings_listeners.append(listener)
-        self._answerer = Answerer(home.path, registrar.verifiers, registrar.answer)
-        self._tasks = [start_background_task(work, "looks after its cluster") for work in (healer.run(), upkeep.run())]
+        self._channel = ChannelServer(home.path, join_server.verifiers, join_server.answer)
+        self._tasks = [start_background_task(work, "looks after its cluster") for work in (healer.run(), renewer.run())]
 
     def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
         """Start polling ``--join`` for another process with this member's ID. Call it after :meth:`start`."""
-        assert self._registrar is not None
-        own_urls, process_id = config.initial_advertise_peer_urls, self._registrar.process_id
+        assert self._join_server is not None
+        own_urls, process_id = config.initial_advertise_peer_urls, self._join_server.process_id
         work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
         self._tasks.append(start_background_task(work, "looks for clones"))
 
-    async def finish_founding(self) -> None:
+    async def finish_bootstrap(self) -> None:
         """Wait until a cluster bootstrapped by this member has its initial settings, or the member stops."""
-        if self._registrar is not None:
-            await self._registrar.finish_founding()
+        if self._join_server is not None:
+            await self._join_server.finish_bootstrap()
 
     def take(self, sock: socket.socket, peer: str) -> None:
         """Serve a peer port connection that starts with the ``join_channel`` greeting."""
-        if self._answerer is None:
+        if self._channel is None:
             sock.close()
         else:
-            self._answerer.take(sock, peer)
+            self._channel.take(sock, peer)
 
     async def stop(self) -> None:
         """Stop the tasks and connections created by :meth:`start`."""
-        answerer, self._answerer = self._answerer, None
+        channel, self._channel = self._channel, None
         for task in self._tasks:
             task.cancel()
-        if answerer is not None:
-            await answerer.close()
+        if channel is not None:
+            await channel.close()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def close(self) -> None:

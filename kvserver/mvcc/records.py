@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kvserver.limits import ANSWER_PART_BYTES
+from kvserver.limits import RESPONSE_PART_BYTES
 from kvserver.proto.conventions import NUMBERS, varint
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeResponse
@@ -71,7 +71,7 @@ def decode(record: bytes) -> KeyValue:
 
 def decode_all(records: Sequence[bytes]) -> Sequence[KeyValue]:
     """Decode records, of which none is a tombstone; many small ones at one go, which takes a third of the time."""
-    if len(records) < 4 or sum(map(len, records)) > ANSWER_PART_BYTES:
+    if len(records) < 4 or sum(map(len, records)) > RESPONSE_PART_BYTES:
         return [decode(record) for record in records]
     return RangeResponse.FromString(b"".join(records)).kvs[:]
 

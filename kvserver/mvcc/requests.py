@@ -14,8 +14,8 @@ from itertools import accumulate
 from operator import attrgetter
 
 from kvserver import errors
-from kvserver.limits import ANSWER_PART_BYTES
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
+from kvserver.limits import RESPONSE_PART_BYTES
 from kvserver.mvcc.ranges import RangeOptions, RangeResult
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.store import Store
@@ -79,7 +79,7 @@ Answer = bytes | list[bytes]
 
 def in_one(parts: list[bytes]) -> Answer:
     """Return an answer whole if it is small."""
-    return b"".join(parts) if sum(map(len, parts)) <= ANSWER_PART_BYTES else parts
+    return b"".join(parts) if sum(map(len, parts)) <= RESPONSE_PART_BYTES else parts
 
 
 def portions(records: list[bytes]) -> Iterator[list[bytes]]:
@@ -91,13 +91,13 @@ def portions(records: list[bytes]) -> Iterator[list[bytes]]:
     while records:
         some = records[: -SLICE_RECORDS - 1 : -1]
         del records[-SLICE_RECORDS:]
-        if sum(map(len, some)) <= ANSWER_PART_BYTES:  # nearly always
+        if sum(map(len, some)) <= RESPONSE_PART_BYTES:  # nearly always
             yield some
             continue
         ends = list(accumulate(map(len, some)))
         done = 0
         while done < len(some):
-            until = bisect_right(ends, (ends[done - 1] if done else 0) + ANSWER_PART_BYTES, done + 1)
+            until = bisect_right(ends, (ends[done - 1] if done else 0) + RESPONSE_PART_BYTES, done + 1)
             yield some[done:until]
             done = until
 

@@ -97,13 +97,13 @@ class RevisionTimes:
         except KvError as error:
             log.debug("could not record the time of the current revision: %s", error)
             return
-        if self._wall_clock() - began > limits.SIGHTING_SECONDS_MAX:
+        if self._wall_clock() - began > limits.REVISION_TIME_CONFIRM_SECONDS_MAX:
             return
         present, sightings = self._present(), self._sightings
         is_news = not sightings or sightings.revisions[-1] != present.revision
         self._saved = min(self._saved, sightings.add(present.unix_ms, present.revision))
-        if len(sightings) > limits.SIGHTINGS_MAX:
-            sightings.thin(limits.SIGHTINGS_MAX // 4, limits.SIGHTINGS_MAX // 8)
+        if len(sightings) > limits.REVISION_TIMES_MAX:
+            sightings.thin(limits.REVISION_TIMES_MAX // 4, limits.REVISION_TIMES_MAX // 8)
             self._saved = 0
         if is_news:
             self._saving = asyncio.get_running_loop().run_in_executor(None, self._save)

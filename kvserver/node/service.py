@@ -256,7 +256,7 @@ class NodeService:
         """
         if not request.serializable:
             await outcome(self.confirm_read)
-        cursor = self._machine.range_cursor(request, min(self.request_bytes_max, limits.ANSWER_PART_BYTES))
+        cursor = self._machine.range_cursor(request, min(self.request_bytes_max, limits.RESPONSE_PART_BYTES))
         while not cursor.done:
             yield await outcome(self._engine.add_job, cursor.chunk())
 

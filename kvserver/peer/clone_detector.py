@@ -42,7 +42,7 @@ class Incumbent:
         """Return the verdict on a process that connects with the incumbent's member id."""
         if not (process_id and self._process_id) or process_id == self._process_id:
             return Verdict.ADMIT
-        if len(self._first_attempts) > limits.PEER_STRANGERS_MAX:
+        if len(self._first_attempts) > limits.PEER_UNKNOWN_MAX:
             self._first_attempts.clear()
         first_attempt = self._first_attempts.setdefault(process_id, now)
         return Verdict.DUPLICATE if self._alive_at > first_attempt else Verdict.RETRY

@@ -186,7 +186,7 @@ class Network:
     def send_soon(self, messages: Sequence[Message]) -> None:
         """Send commit updates after a short delay, unless another append supersedes them; see ``Transport``."""
         if not self._news:
-            self._news_due = self._loop.time() + limits.PEER_NEWS_SECONDS
+            self._news_due = self._loop.time() + limits.PEER_COMMIT_NOTIFY_SECONDS
             if self._news_timer is None:
                 self._news_timer = self._loop.call_at(self._news_due, self._send_news)
         for message in messages:
@@ -366,7 +366,7 @@ class Network:
         self._incoming[member_id] = incoming
         known = self._outgoing.get(member_id)
         self.try_also(member_id, caller.peer_urls)
-        has_room = len(self._outgoing) < len(self._named) + limits.PEER_STRANGERS_MAX
+        has_room = len(self._outgoing) < len(self._named) + limits.PEER_UNKNOWN_MAX
         if member_id not in self._named and caller.peer_urls and (known is not None or has_room):
             self._reach(member_id, caller.peer_urls)
 

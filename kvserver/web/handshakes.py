@@ -146,7 +146,7 @@ async def linger_close(sock: socket.socket, response: bytes = b"") -> None:
     """Close a connection after draining its input: unread bytes would cause a reset and lose the response."""
     loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(limits.DISMISSAL_SECONDS):
+        async with asyncio.timeout(limits.REJECT_LINGER_SECONDS):
             if response:
                 await loop.sock_sendall(sock, response)
             if isinstance(sock, SecureSocket):

@@ -2,9 +2,9 @@
 
 A sequential client sends its next request within microseconds of a response. If the loop sleeps in between, the wakeup
 costs more than the request: busy polling gives a single client 2.5 times the read throughput. So after a response to a
-connection that has been this fast, the loop polls without sleeping for at most :data:`~kvserver.limits.AWAKE_SECONDS`.
-Unsuccessful polls turn this off when the client slows down. It is also off while several connections are busy, because
-requests that accumulate during a sleep are batched, which is cheaper.
+connection that has been this fast, the loop polls without sleeping for at most
+:data:`~kvserver.limits.BUSY_POLL_SECONDS`. Unsuccessful polls turn this off when the client slows down. It is also off
+while several connections are busy, because requests that accumulate during a sleep are batched, which is cheaper.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvserver.limits import AWAKE_CREDIT_MAX, AWAKE_GAP_SECONDS, AWAKE_SECONDS
+from kvserver.limits import BUSY_POLL_CREDIT_MAX, BUSY_POLL_GAP_SECONDS, BUSY_POLL_SECONDS
 
 
 class BusyPoller:
@@ -33,7 +33,7 @@ class BusyPoller:
 
     def arrived(self) -> None:
         """Record that data arrived on the connection that got the last response."""
-        if self._credit < AWAKE_CREDIT_MAX and self._clock() - self._responded_at < AWAKE_GAP_SECONDS:
+        if self._credit < BUSY_POLL_CREDIT_MAX and self._clock() - self._responded_at < BUSY_POLL_GAP_SECONDS:
             self._credit += 1
         self._until = 0.0
 
@@ -44,7 +44,7 @@ class BusyPoller:
             self.last = connection
             self._credit = 0
         elif self._credit > 0:
-            self._until = now + AWAKE_SECONDS
+            self._until = now + BUSY_POLL_SECONDS
             if not self._polling:
                 self._polling = True
                 if self._loop is None:
@@ -59,5 +59,5 @@ class BusyPoller:
                 self._loop.call_soon(self._poll)
                 return
             self._until = 0.0
-            self._credit -= AWAKE_CREDIT_MAX // 2
+            self._credit -= BUSY_POLL_CREDIT_MAX // 2
         self._polling = False

@@ -38,8 +38,8 @@ from tests.cluster.machines import Machines
         ("--join a;b --token-file t", "expected HOST"),
         ("--join a:0 --token-file t", "expected HOST"),
         ("--join a --token-file t --cluster-size 4", "odd"),
-        ("--join a --token-file t --initial-cluster a=http://a:2380", "give one"),
-        ("--join a --token-file t --initial-cluster-state existing", "give one"),
+        ("--join a --token-file t --initial-cluster a=http://a:2380", "mutually exclusive"),
+        ("--join a --token-file t --initial-cluster-state existing", "mutually exclusive"),
         ("--join a --token-file t --listen-peer-urls http://127.0.0.1:0", "fixed TCP port"),
         ("--join a --token-file t --tls-san a:1", "without a port"),
         ("--join a --token-file t --peer-auto-tls", "--cert-file"),
@@ -74,14 +74,14 @@ async def test_with_a_size_a_name_stands_for_its_addresses() -> None:
 
 
 def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: Path) -> None:
-    files = cluster_dir.Home(tmp_path)
+    files = cluster_dir.ClusterDir(tmp_path)
     files.record = cluster_dir.MachineRecord(name="a", peer_urls=("http://10.0.0.4:2380",), has_plain_clients=True)
     config = addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
     assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
 
 
 def test_a_member_of_a_secured_list_needs_its_own_certificates_until_it_has_the_cluster_s(tmp_path: Path) -> None:
-    files = cluster_dir.Home(tmp_path)
+    files = cluster_dir.ClusterDir(tmp_path)
     files.record = cluster_dir.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
     with pytest.raises(ConfigError, match="start it with its own ones, as before"):
         addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
@@ -155,7 +155,7 @@ async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
         config = machines["m1"].config()
         async with Server(config):
             pass
-        files = cluster_dir.Home(config.data_path)
+        files = cluster_dir.ClusterDir(config.data_path)
         files.load()
         files.save(replace(files.record, is_removed=True))
         starting = asyncio.create_task(Server(config).start())
@@ -186,9 +186,9 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
             url = f"https://{m1.peer_address}"
             with pytest.raises(KvError, match="a join token does not allow"):
                 await call(url, JoinToken.read(machines.token_file), request)
-            await call(url, cluster_dir.Home(m1.data_dir).operator_token(), request)
+            await call(url, cluster_dir.ClusterDir(m1.data_dir).operator_token(), request)
             machines.token_file.write_text(token.text())
-            with pytest.raises(ConfigError, match="names another authority"):
+            with pytest.raises(ConfigError, match="names a different CA"):
                 await Server(spare.config()).start()
         assert not list(spare.home.glob("*.crt"))
 
@@ -198,7 +198,7 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
 async def test_a_founder_serves_only_when_its_cluster_heals_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600.0)
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600.0)
 
     async def size_at_start(server: Server) -> int:
         await server.start()

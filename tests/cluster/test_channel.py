@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cluster.bootstrap.join_channel import Answerer, Json, NoAnswerError, call
+from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, NoResponseError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.errors import ConfigError, KvError
 from kvserver.web.listener import Listener
@@ -32,9 +32,9 @@ def test_what_is_no_token_is_refused_and_not_quoted(tmp_path: Path, length: int,
 
 
 def test_only_a_first_token_founds_and_only_for_a_day() -> None:
-    assert [TOKEN.may_found(TOKEN.created + age) for age in (-90_000, -60, 86_000, 86_400)] == [0, 1, 1, 0]
+    assert [TOKEN.may_bootstrap(TOKEN.created + age) for age in (-90_000, -60, 86_000, 86_400)] == [0, 1, 1, 0]
     made = replace(TOKEN, authority="a" * 64)
-    assert (made.may_found(made.created), made.fits("a" * 64), made.fits("b" * 64)) == (False, True, False)
+    assert (made.may_bootstrap(made.created), made.fits("a" * 64), made.fits("b" * 64)) == (False, True, False)
 
 
 def test_a_proof_holds_for_one_transcript_and_one_role() -> None:
@@ -45,14 +45,14 @@ def test_a_proof_holds_for_one_transcript_and_one_role() -> None:
 
 
 @asynccontextmanager
-async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str, list[Json], Answerer]]:
+async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str, list[Json], ChannelServer]]:
     heard: list[Json] = []
 
     async def answer(request: Json, token: Verifier, host: str) -> Json:
         heard.append(request)
         return {"echo": request["ask"], "token": token.id}
 
-    answerer = Answerer(folder, lambda: [JoinToken(0).verifier(), verifier], answer)
+    answerer = ChannelServer(folder, lambda: [JoinToken(0).verifier(), verifier], answer)
     listener = Listener("listen-peer-urls", ["http://127.0.0.1:0"], grpc=None, http=None, join=answerer.take)
     listener.bind()
     listener.start()
@@ -79,6 +79,6 @@ async def test_nothing_is_told_without_both_proofs(tmp_path: Path, fault: str) -
     async with answering(tmp_path, verifier) as (url, heard, answerer):
         if fault == "another certificate":  # as if a proxy ended the TLS
             answerer._shown = bytes(32)
-        with pytest.raises(NoAnswerError, match="not accepted"):
+        with pytest.raises(NoResponseError, match="not accepted"):
             await call(url, token, {"ask": "standing"})
     assert not heard

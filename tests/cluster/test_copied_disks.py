@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
 from kvserver.config import Config
 from kvserver.errors import MemberFencedError
 from kvserver.server import Server
@@ -38,7 +38,7 @@ async def starting(*configs: Config) -> AsyncIterator[tuple[list[Server], asynci
 
 
 async def test_machines_from_the_image_of_a_waiting_one_get_their_own_ids_and_keys(tmp_path: Path) -> None:
-    image = Home(tmp_path / "image")
+    image = ClusterDir(tmp_path / "image")
     image.create()
     image.save(MachineRecord())
     image.signing_request("image", [])

@@ -70,7 +70,7 @@ def test_a_cluster_with_certificates_by_hand_signs_with_their_authorities(tmp_pa
         machines.join.append(member.peer_url)
         new = machines.add("new").start(wait=False)
         new.wait_logged("the cluster signs no certificates")
-        assert "does not run with these authorities" in kvserver("cert", "restore", other.path, *here, code=1)
+        assert "does not use these CAs" in kvserver("cert", "restore", other.path, *here, code=1)
         kvserver("cert", "restore", certs.path, *here)
         new.wait_ready()
         assert new.request("/version", context=member.context)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.cluster.ca import KEYS, SAVED, Authorities, read_files
 from recipes.errors import ClientError
@@ -68,7 +68,7 @@ def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_back
         for machine in machines:
             machine.kill()
         machines.start()  # all at once, with a token that was revoked
-        m1.wait_logged("does not count in this cluster")
+        m1.wait_logged("is not valid in this cluster")
         for machine in machines:
             machine.kill()
 
@@ -155,7 +155,7 @@ def test_the_life_of_a_spare_in_a_cluster_with_users(tmp_path: Path) -> None:
         authorities = Authorities(read_files(m1.home, SAVED))
 
         def expire(machine: JoiningProcess) -> None:
-            home = Home(machine.data_dir)
+            home = ClusterDir(machine.data_dir)
             home.write(authorities.sign_machine(home.signing_request(machine.name, []), days=0))
 
         def is_renewed(machine: JoiningProcess) -> bool:

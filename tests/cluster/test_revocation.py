@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import Authorities, new_authorities
 from kvserver.cluster.pki import cert_renewer
 from kvserver.server import Server
@@ -44,7 +44,7 @@ async def connect(
 async def test_a_member_that_was_down_refuses_a_revoked_client_from_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600)  # no periodic task may be needed
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no periodic task may be needed
     with Machines(tmp_path, 1, start=False) as machines:
         voter, spare, shop = machines["m1"], machines.add("spare"), tmp_path / "shop"
         async with AsyncExitStack() as running:
@@ -68,11 +68,11 @@ async def test_a_member_that_was_down_refuses_a_revoked_client_from_the_start(
 
 
 def test_replaying_an_older_list_does_not_shorten_the_file(tmp_path: Path) -> None:
-    home, files = Home(tmp_path), new_authorities(1)
+    home, files = ClusterDir(tmp_path), new_authorities(1)
     home.create()
     older, newer = Authorities(files).revoke([1]), Authorities(files).revoke([1, 2])
     for applied, stored in ((older, older), (newer, newer), (older, newer)):
-        cert_renewer.Upkeep.store_revocations(Mock(home=home, ledger=Mock(authorities=applied.copy)))
+        cert_renewer.CertRenewer.store_revocations(Mock(home=home, ledger=Mock(authorities=applied.copy)))
         assert home.read(*stored) == stored
 
 
@@ -91,11 +91,11 @@ async def test_a_restored_cluster_revokes_renewals_that_it_never_saw(tmp_path: P
             await cert(machine, "save", saved)
             listed = await cert(machine, "list")
             config = server.config
-        home = Home(machine.data_dir)
+        home = ClusterDir(machine.data_dir)
         home.load()
         before = home.read("admin.crt")
         (machine.home / "console.crt").unlink()  # makes a renewal due
-        cert_renewer.renew_alone(config, home)
+        cert_renewer.renew_locally(config, home)
         assert home.read("admin.crt") != before
         shutil.copytree(machine.home, lost)
         shutil.rmtree(machine.data_dir)

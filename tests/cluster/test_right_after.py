@@ -15,7 +15,7 @@ import pytest
 from kvserver import limits
 from kvserver.cluster.autopilot import healer
 from kvserver.cluster.autopilot.policy import HealingTimes
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.bootstrap.join_channel import call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.cluster.pki import cert_renewer
@@ -33,12 +33,12 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def quick_healing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, well_seconds=0.2))
+    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=0.2))
 
 
 @pytest.fixture
 def no_upkeep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600.0)
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600.0)
 
 
 @asynccontextmanager
@@ -52,7 +52,7 @@ async def serving(machines: Iterable[JoiningProcess]) -> AsyncIterator[list[Serv
 
 
 async def command(machine: JoiningProcess, ask: str) -> dict[str, object]:
-    home = Home(machine.data_dir)
+    home = ClusterDir(machine.data_dir)
     return await call((home.path / "operator.url").read_text(), home.operator_token(), {"ask": ask})
 
 
@@ -61,16 +61,16 @@ async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> N
     with Machines(tmp_path, 1, start=False) as machines:
         spares = [machines.add("m2"), machines.add("m3")]
         async with serving([machines["m1"]]) as (first,), serving(spares):
-            assert not any(Home(spare.data_dir).has_keys() for spare in spares)
+            assert not any(ClusterDir(spare.data_dir).has_keys() for spare in spares)
             await outcome(first.service.resize, ResizeRequest(size=3))
-            await eventually(lambda: all(Home(spare.data_dir).has_keys() for spare in spares))
+            await eventually(lambda: all(ClusterDir(spare.data_dir).has_keys() for spare in spares))
 
 
 @pytest.mark.slow
 async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, well_seconds=3600))
+    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=3600))
     with Machines(tmp_path, 1, start=False) as machines:
         spares = [machines.add("m2"), machines.add("m3")]
         health = partial(kvctl, spares[0], "endpoint", "health", "--command-timeout=60s", "--dial-timeout=60s")
@@ -91,7 +91,7 @@ async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) 
         async with Server(replace(listed, listen_peer_urls=urls, initial_advertise_peer_urls=urls)) as server:
             verifier = JoinToken.read(machines.token_file).verifier().encode()
             request = {"ask": "add token", "verifier": verifier, "alone": False}
-            await call(urls[0], Home(m1.data_dir).operator_token(), request)
+            await call(urls[0], ClusterDir(m1.data_dir).operator_token(), request)
             member_id = server.service.member_id
         async with serving(machines) as (server,):
             assert server.service.member_id == member_id
@@ -100,18 +100,18 @@ async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) 
 async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    begin, looks = TrustLedger.begin, Mock(wraps=cert_renewer.renew_alone)
+    begin, looks = TrustLedger.begin, Mock(wraps=cert_renewer.renew_locally)
 
     async def begin_late(ledger: TrustLedger, settings: Mapping[str, str | None]) -> None:
         looks.reset_mock()
         await eventually(lambda: looks.call_count >= 2)
         await begin(ledger, settings)
 
-    monkeypatch.setattr(cert_renewer, "renew_alone", looks)
+    monkeypatch.setattr(cert_renewer, "renew_locally", looks)
     monkeypatch.setattr(TrustLedger, "begin", begin_late)
     with Machines(tmp_path, 1, start=False) as machines:
         async with serving(machines):
-            assert "does not count" not in caplog.text
+            assert "is not valid" not in caplog.text
 
 
 @pytest.mark.slow
@@ -129,11 +129,11 @@ async def test_removed_machines_find_a_cluster_that_has_no_member_in_their_list(
         async with serving([listed]) as (first,), serving(others) as (staying, unlisted):
             former = {first.service.member_id, unlisted.service.member_id}
             await outcome(first.service.resize, ResizeRequest(size=3))
-            await eventually(lambda: all(Home(other.data_dir).has_keys() for other in others))
+            await eventually(lambda: all(ClusterDir(other.data_dir).has_keys() for other in others))
             await eventually(lambda: all((machine.home / "others.urls").exists() for machine in machines))
             await outcome(staying.service.resize, ResizeRequest(size=1))
             await eventually(lambda: not former & {first.service.member_id, unlisted.service.member_id})
             assert first.service.cluster_id == unlisted.service.cluster_id == staying.service.cluster_id
-        files = Home(listed.data_dir)
-        assert f"https://{others[0].peer_address}" in files.former_others(listed.join)
-        assert files.former_others(["another.cluster"]) == []
+        files = ClusterDir(listed.data_dir)
+        assert f"https://{others[0].peer_address}" in files.former_peers(listed.join)
+        assert files.former_peers(["another.cluster"]) == []

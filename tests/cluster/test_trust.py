@@ -20,12 +20,12 @@ from cryptography import x509
 
 from kvserver import limits
 from kvserver.cluster.autopilot.policy import wanted_size
-from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
 from kvserver.cluster.bootstrap.formation import Applicant
 from kvserver.cluster.bootstrap.join_channel import Json, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.cluster.ca import SAVED, Authorities, new_authorities, read_files
-from kvserver.cluster.join_server import Registrar
+from kvserver.cluster.join_server import JoinServer
 from kvserver.cluster.pki import cert_renewer
 from kvserver.config import Config
 from kvserver.errors import ConfigError, KvError, StartupError
@@ -54,7 +54,7 @@ class Pair:
             "ask": "return",
             "cluster_id": self.voter_server.service.cluster_id,
             "machine": Applicant(self.spare_server.service.member_id, "spare", (f"https://{self.spare.peer_address}",)),
-            "signing": Home(self.spare.data_dir).signing_request("spare", []),
+            "signing": ClusterDir(self.spare.data_dir).signing_request("spare", []),
             "certificate": (self.spare.home / "member.crt").read_text(),
         }
         return await call(f"https://{self.m1.peer_address}", JoinToken.read(self.m1.token_file), request | changes)
@@ -62,7 +62,7 @@ class Pair:
 
 @pytest_asyncio.fixture
 async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
-    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 0.05)
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 0.05)
     with Machines(tmp_path, 1, start=False) as machines:
         pair = Pair(machines)
         async with pair.voter_server, pair.spare_server:
@@ -71,7 +71,7 @@ async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 @pytest.mark.asyncio
 async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_run(pair: Pair) -> None:
-    def has_joined(home: Home, starting: asyncio.Task[None]) -> bool:
+    def has_joined(home: ClusterDir, starting: asyncio.Task[None]) -> bool:
         if starting.done():
             starting.result()
         home.load()
@@ -79,7 +79,7 @@ async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_ru
 
     for number, original in enumerate((pair.voter_server, pair.spare_server)):
         clone = pair.machines.add(f"clone{number}")  # from an image made while the original waited for its cluster
-        home = Home(clone.data_dir)
+        home = ClusterDir(clone.data_dir)
         home.create()
         home.save(MachineRecord(original.service.member_id))
         server = Server(clone.config())
@@ -96,7 +96,7 @@ async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_ru
 @pytest.mark.asyncio
 async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None:
     assert "member.crt" in (await pair.renew())["files"]
-    own, other = (Home(one.data_dir).signing_request("spare", []) for one in (pair.spare, pair.m1))
+    own, other = (ClusterDir(one.data_dir).signing_request("spare", []) for one in (pair.spare, pair.m1))
     urls = (f"https://{pair.spare.peer_address}",)
     unlisted = Authorities(read_files(pair.m1.home, SAVED)).sign_machine(own)["member.crt"]
     for changes in (
@@ -105,7 +105,7 @@ async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None
         {"machine": Applicant(pair.voter_server.service.member_id, "spare", urls)},
         {"machine": Applicant(1, "spare", urls), "certificate": unlisted},
     ):
-        with pytest.raises(KvError, match="not that of this member"):
+        with pytest.raises(KvError, match="does not belong to this member"):
             await pair.renew(**changes)
     with pytest.raises(KvError, match="belongs to another cluster"):
         await pair.renew(cluster_id=1)
@@ -113,14 +113,14 @@ async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None
 
 @pytest.mark.asyncio
 async def test_a_token_that_is_revoked_after_its_proof_gets_nothing(pair: Pair) -> None:
-    catch_up = Registrar.catch_up
+    catch_up = JoinServer.catch_up
 
-    async def lagging(registrar: Registrar) -> None:
-        if asyncio.current_task() in pair.voter_server._attendant._answerer._tasks:
+    async def lagging(registrar: JoinServer) -> None:
+        if asyncio.current_task() in pair.voter_server._cluster_manager._channel._tasks:
             await registrar._revoke_token({"id": JoinToken.read(pair.m1.token_file).verifier().id})
         await catch_up(registrar)
 
-    with patch.object(Registrar, "catch_up", lagging), pytest.raises(KvError, match="the token was revoked"):
+    with patch.object(JoinServer, "catch_up", lagging), pytest.raises(KvError, match="the token was revoked"):
         await pair.renew()
 
 
@@ -136,7 +136,7 @@ async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> Non
 async def test_a_cluster_that_is_forced_right_after_its_founding_knows_its_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "JOIN_UPKEEP_SECONDS", 3600)  # no setting is written before the loss
+    monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no setting is written before the loss
     with Machines(tmp_path, 3, start=False) as machines:
         async with AsyncExitStack() as founders:
             await asyncio.gather(*(founders.enter_async_context(Server(machine.config())) for machine in machines))
@@ -159,7 +159,7 @@ async def test_no_second_cluster_is_forced_with_a_revoked_token(pair: Pair) -> N
 async def test_no_second_cluster_is_forced_while_a_spare_or_a_member_outside_the_list_has_a_leader(pair: Pair) -> None:
     third = pair.machines.add("third")
     async with Server(third.config()):
-        await eventually(lambda: len(Home(third.data_dir).others()) == 2)
+        await eventually(lambda: len(ClusterDir(third.data_dir).others()) == 2)
     forced = replace(third.config(), force_new_cluster=True)
     for listed, asked in ((pair.spare, pair.spare.peer_address), (third, "")):
         with pytest.raises(ConfigError, match=f"would make a second cluster: the one at https://{asked}"):
@@ -172,7 +172,7 @@ async def test_a_spare_that_is_forced_says_how_it_gets_the_keys(pair: Pair, capl
     await pair.spare_server.stop()
     await pair.voter_server.stop()
     async with Server(replace(pair.spare.config(), force_new_cluster=True)):
-        assert "lacks the authorities' keys, so no machine can join it: run 'kvserver cert restore" in caplog.text
+        assert "lacks the CA keys, so no machine can join it: run 'kvserver cert restore" in caplog.text
         await asyncio.to_thread(kvserver, "cert", "restore", pair.m1.home, "--data-dir", pair.spare.data_dir)
         newcomer = pair.machines.add("newcomer")
         async with Server(replace(newcomer.config(), join=(pair.spare.peer_address,))) as joined:
@@ -184,7 +184,7 @@ async def test_a_clients_files_do_not_overwrite_authorities(pair: Pair, tmp_path
     certs = CertDirectory(tmp_path / "certs")
     certs.create()
     before = read_files(certs.path, SAVED)
-    assert "name another folder" in await pair.command("cert", "client", "shop", "--out", certs.path, code=1)
+    assert "choose another directory" in await pair.command("cert", "client", "shop", "--out", certs.path, code=1)
     assert read_files(certs.path, SAVED) == before
 
 
@@ -202,8 +202,8 @@ async def test_a_spare_whose_clock_is_ahead_says_so_and_renews_once(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    pair.voter_server._attendant._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
-    with patch.object(cert_renewer, "renew_alone") as looks, days_later(300, cert_renewer):
+    pair.voter_server._cluster_manager._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
+    with patch.object(cert_renewer, "renew_locally") as looks, days_later(300, cert_renewer):
         await eventually(lambda: "renewed the certificates" in caplog.text)
         looks.reset_mock()
         await eventually(lambda: looks.call_count >= 3)
@@ -212,46 +212,46 @@ async def test_a_spare_whose_clock_is_ahead_says_so_and_renews_once(
 
 
 @pytest.fixture
-def voter(tmp_path: Path) -> Home:
-    home = Home(tmp_path)
+def voter(tmp_path: Path) -> ClusterDir:
+    home = ClusterDir(tmp_path)
     home.create()
     home.write(new_authorities(1))
-    cert_renewer.renew_alone(Config(), home)
+    cert_renewer.renew_locally(Config(), home)
     return home
 
 
-def renews(home: Home, day: int) -> bool:
+def renews(home: ClusterDir, day: int) -> bool:
     before = home.read("member.crt")
     with days_later(day):
-        cert_renewer.renew_alone(Config(), home)
+        cert_renewer.renew_locally(Config(), home)
     return home.read("member.crt") != before
 
 
-def test_a_certificate_signed_by_a_clock_that_was_ahead_is_replaced(voter: Home) -> None:
+def test_a_certificate_signed_by_a_clock_that_was_ahead_is_replaced(voter: ClusterDir) -> None:
     assert [renews(voter, day) for day in (-20_000, 260, 270, 0, 0)] == [False, False, True, True, False]
 
 
-def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: Home) -> None:
+def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: ClusterDir) -> None:
     assert [renews(voter, AUTHORITY_DAYS + day) for day in (-30, -1, 0, 1)] == [True, False, False, False]
 
 
-def test_an_authority_that_has_ended_says_so(voter: Home) -> None:
+def test_an_authority_that_has_ended_says_so(voter: ClusterDir) -> None:
     with pytest.raises(StartupError, match="the CA certificate has expired"):
         renews(voter, AUTHORITY_DAYS + 1)
 
 
-def test_a_member_whose_ca_has_expired_still_starts(voter: Home, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_member_whose_ca_has_expired_still_starts(voter: ClusterDir, caplog: pytest.LogCaptureFixture) -> None:
     with days_later(AUTHORITY_DAYS + 1):
         cert_renewer.renew_at_start(Config(), voter)
     assert "the CA certificate has expired" in caplog.text
 
 
 def test_cas_made_with_a_clock_that_was_ahead_work_once_it_is_corrected(tmp_path: Path) -> None:
-    home = Home(tmp_path)
+    home = ClusterDir(tmp_path)
     home.create()
     with days_later(100):
         home.write(new_authorities(1))
-        cert_renewer.renew_alone(Config(), home)
+        cert_renewer.renew_locally(Config(), home)
     assert renews(home, 0)
     for name in ("members-ca.crt", "clients-ca.crt", "member.crt", "admin.crt"):
         assert x509.load_pem_x509_certificate((home.path / name).read_bytes()).not_valid_before_utc < datetime.now(UTC)

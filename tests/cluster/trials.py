@@ -178,7 +178,7 @@ def new_network(machines: Machines) -> str:
 def cut_founding(way: str, machines: Machines) -> str:
     with cut(machines["m3"], way):
         for machine in machines.start(wait=False):
-            machine.wait_logged("no answer from")
+            machine.wait_logged("no response from")
         time.sleep(CUT_SECONDS / 2)
         assert not any((machine.data_dir / "member/wal").exists() for machine in machines)
     return _one_cluster(machines)

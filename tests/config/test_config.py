@@ -212,7 +212,7 @@ ADVERTISE = ("--advertise-client-urls", "http://h:1")
         (("--client-cert-file", "x"), "--client-cert-file and --client-key-file must both be present or both absent"),
         (("--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"), "are mutually exclusive"),
         (("--cipher-suites", "TLS_NO"), 'unexpected TLS cipher suite "TLS_NO"'),
-        (("--cipher-suites", "TLS_RSA_WITH_RC4_128_SHA"), "all of them are broken, and gone"),
+        (("--cipher-suites", "TLS_RSA_WITH_RC4_128_SHA"), "all of them are insecure and unsupported"),
         (("--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"), "--tls-min-version=TLS1.3 is above"),
         (
             ("--listen-client-http-urls", "http://localhost:2379"),
@@ -221,7 +221,7 @@ ADVERTISE = ("--advertise-client-urls", "http://h:1")
         (("--discovery", "http://a:1"), "finds the other members by --initial-cluster only"),
         (("--initial-cluster", "garbage"), "expected name=url pairs"),
         (("--name", ""), "--name is empty"),
-        (("--port=1", "--listen-client-urls=http://h:1"), "both say where clients connect"),
+        (("--port=1", "--listen-client-urls=http://h:1"), "both set the client address"),
         (("--experimental-corrupt-check-time=1s", "--corrupt-check-time=2s"), "the same setting with different values"),
     ],
 )

@@ -137,7 +137,7 @@ async def test_a_restore_with_a_token_waits_for_the_clock(
         kvserver("restore", backup, "--data-dir", machines["m1"].data_dir)
         starting = asyncio.create_task(revision_of([machines["m1"].config()]))
         await eventually(lambda: "clock says 1970" in caplog.text)
-        clock.return_value = time.time() - 2 * limits.JOIN_TOKEN_FOUNDING_SECONDS
+        clock.return_value = time.time() - 2 * limits.JOIN_TOKEN_BOOTSTRAP_SECONDS
         await eventually(lambda: "behind the token's creation" in caplog.text)
         assert not (machines["m1"].home / "members-ca.crt").exists()
         clock.return_value = began = time.time()

@@ -128,7 +128,7 @@ async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: 
 async def test_the_oldest_times_are_thinned_to_one_per_hour(
     member: ClockedMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "SIGHTINGS_MAX", 16)
+    monkeypatch.setattr(limits, "REVISION_TIMES_MAX", 16)
     await member.live(2, 3, *range(3604, 3619))
     member.restart()
     assert [revision for _, revision in member.times.ages()] == [2, 4, *range(6, 19)]
@@ -190,7 +190,7 @@ async def test_revisions_that_the_store_lost_are_forgotten() -> None:
 
 
 async def test_a_server_keeps_its_times_over_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "SIGHTING_SECONDS_MAX", 600)
+    monkeypatch.setattr(limits, "REVISION_TIME_CONFIRM_SECONDS_MAX", 600)
     answers = []
     for _ in range(2):
         async with server_in(tmp_path) as server, Client(server.client_url, timeout=60) as kv:

@@ -125,7 +125,7 @@ def test_a_member_that_lags_gets_users_with_the_state() -> None:
 def test_no_users_before_all_members_know_them() -> None:
     shell = Shell()  # agreed on 3.5.0
     ticket = change(shell, "RoleAdd", PREPARED["RoleAdd"])
-    assert "before all members run this release" in str(ticket.result)
+    assert "until all members run this release" in str(ticket.result)
     assert shell.machine.auth.is_untouched
 
 

@@ -333,7 +333,7 @@ async def test_news_of_a_commit_goes_along_with_entries_or_alone_after_a_moment(
         assert two.messages == [news]
         one.network.send_soon([news])
         one.network.send([append(one, two, 6, b"more")])
-        await asyncio.sleep(2 * limits.PEER_NEWS_SECONDS)  # it would go out now
+        await asyncio.sleep(2 * limits.PEER_COMMIT_NOTIFY_SECONDS)  # it would go out now
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await eventually(lambda: two.messages[-1].type is MessageType.HEARTBEAT)
         assert [message.type for message in two.messages[1:]] == [MessageType.APPEND, MessageType.HEARTBEAT]

@@ -118,7 +118,7 @@ def test_a_cluster_gets_users_once_its_last_member_has_moved_and_the_older_relea
             until(lambda: len(acknowledged) > 20, "no writes")
             run_with(first, OURS)
             run_with(second, OURS)
-            with Client(first.endpoint) as kv, pytest.raises(ClientError, match="before all members run this release"):
+            with Client(first.endpoint) as kv, pytest.raises(ClientError, match="until all members run this release"):
                 kv.auth.add_user("root", "secret")
             run_with(third, OURS)
             until(lambda: {cluster_version(one) for one in cluster.members.values()} == {"3.7.0"}, "version stays")

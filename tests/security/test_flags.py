@@ -68,7 +68,7 @@ def test_an_operator_is_told_what_the_flags_do_not_protect() -> None:
     tls = ["--cert-file=a", "--key-file=b"]
     plain = Config.load([*tls, "--auto-tls", "--client-cert-auth"], {}).notices
     assert (
-        "http://localhost:2379 is plain, though --cert-file is given: who connects there needs no certificate" in plain
+        "http://localhost:2379 is plaintext although --cert-file is set: connections to it need no certificate" in plain
     )
     assert "ignoring --auto-tls since certs given" in plain
-    assert any("accepts what any authority of this system issued" in notice for notice in plain)
+    assert any("accepts certificates from any system CA" in notice for notice in plain)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from kvserver import limits
 from kvserver.cluster.bootstrap import addresses
-from kvserver.cluster.bootstrap.bootstrapper import ask_standings
+from kvserver.cluster.bootstrap.bootstrapper import query_statuses
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.config import Config
 from kvserver.errors import ConfigError
@@ -48,7 +48,7 @@ async def _find_twins(given: Config, own_urls: Sequence[str], member_id: int, pr
     except ConfigError as error:
         log.debug("cannot check for clones: %s", error)  # ``cert_renewer`` logs the warning
         return []
-    answers, _ = await ask_standings(sorted({*own_urls, *await addresses.join_urls(given)}), token)
+    answers, _ = await query_statuses(sorted({*own_urls, *await addresses.join_urls(given)}), token)
     # A machine without a status has not yet replaced the ID from its disk image.
     same = {url: answer for url, answer in answers.items() if answer["standing"] and answer["id"] == member_id}
     return [url for url, answer in same.items() if answer.get("process") != process_id]

@@ -54,15 +54,15 @@ class Healer:
         self._logged: list[str] = []
         self.on_promoted: Callable[[int], None] = lambda member_id: None
         engine.is_successor = self._is_successor
-        engine.register_call(leader_calls.ADMIT, self._answer_admit)
+        engine.register_call(leader_calls.ADMIT, self._handle_admit)
         engine.register_call(leader_calls.REPORT, lambda payload, done: done(self.report().SerializeToString()))
-        engine.register_call(leader_calls.RESIZE, self._answer_resize)
+        engine.register_call(leader_calls.RESIZE, self._handle_resize)
 
     async def run(self) -> None:
         """Reconcile the membership periodically until cancelled."""
         while True:
             self.look()
-            await asyncio.sleep(limits.HEALING_LOOK_SECONDS)
+            await asyncio.sleep(limits.HEALING_POLL_SECONDS)
 
     def look(self) -> None:
         """Log any new reasons for waiting, and propose the next change if one is due."""
@@ -80,19 +80,19 @@ class Healer:
             KvError: There is no leader, or :meth:`HealingPolicy.admit` rejected the machine.
         """
         if self._engine.is_leaderless:
-            raise KvError(f"kvserver: {self._loss() or 'the cluster has no leader'}", Code.UNAVAILABLE)
+            raise KvError(f"kvserver: {self._quorum_loss_advice() or 'the cluster has no leader'}", Code.UNAVAILABLE)
         await outcome(partial(self._engine.ask_leader, leader_calls.ADMIT), applicant.encode())
 
     def report(self) -> ReportResponse:
         """Return the cluster's health report. Only the leader knows which members are silent."""
         self._observe()
-        raft, contacts = self._engine.raft, self._policy.contacts
+        raft, detector = self._engine.raft, self._policy.detector
         report = ReportResponse(size=wanted_size(self._engine.machine.membership), leader=raft.leader_id)
         if raft.is_leader:
             report.waiting.extend(self._policy.waiting())
-            for member_id in filter(contacts.is_silent, raft.status().progress):
-                report.silent_seconds[member_id] = contacts.silent_seconds(member_id)
-        elif loss := self._loss():
+            for member_id in filter(detector.is_silent, raft.status().progress):
+                report.silent_seconds[member_id] = detector.silent_seconds(member_id)
+        elif loss := self._quorum_loss_advice():
             report.waiting.append(loss)
         return report
 
@@ -118,7 +118,7 @@ class Healer:
             self._led_at = now
         self._policy.observe(self._engine.machine.membership, now)
 
-    def _loss(self) -> str:
+    def _quorum_loss_advice(self) -> str:
         """Return recovery advice if there has been no leader for a long time, otherwise ""."""
         voters = [member for member in self._engine.machine.membership.members() if not member.is_learner]
         if not voters or self._clock.monotonic() - self._led_at < limits.HEALING_LOSS_SECONDS:
@@ -134,13 +134,13 @@ class Healer:
         self._observe()
         decision = self._policy.decide()
         if isinstance(decision, MemberDecision):
-            self._change_members(decision, self._go_on)
+            self._change_members(decision, self._continue)
         elif isinstance(decision, HandoverDecision):
             self._hand_over(decision)
         elif decision is not None:
-            self._change_settings(decision, self._go_on)
+            self._change_settings(decision, self._continue)
 
-    def _go_on(self, result: Result) -> None:
+    def _continue(self, result: Result) -> None:
         """Take the next step immediately. Between a removal and the promotion, no other voter may fail."""
         if isinstance(result, KvError):
             log.debug("a membership change failed and will be re-evaluated: %s", result)
@@ -181,12 +181,12 @@ class Healer:
         self._engine.propose(log_records.SETTINGS, raw, None, done)
         self._policy.proposed()
 
-    def _answer_admit(self, payload: bytes, done: Done) -> None:
+    def _handle_admit(self, payload: bytes, done: Done) -> None:
         def changed(result: Result) -> None:
             if isinstance(result, KvError):
                 done(result)
             else:
-                self._answer_admit(payload, done)
+                self._handle_admit(payload, done)
 
         if not self._engine.raft.is_leader:
             done(errors.NotLeaderError())
@@ -207,7 +207,7 @@ class Healer:
             else:
                 self._change_members(decision, changed)
 
-    def _answer_resize(self, payload: bytes, done: Done) -> None:
+    def _handle_resize(self, payload: bytes, done: Done) -> None:
         size = ResizeRequest.FromString(payload).size
 
         def applied(result: Result) -> None:

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvserver import errors, limits
-from kvserver.cluster.autopilot.failure_detector import Contacts
+from kvserver.cluster.autopilot.failure_detector import FailureDetector
 from kvserver.cluster.bootstrap.formation import Applicant
 from kvserver.errors import Code, KvError
 from kvserver.node.core.membership import Member, Membership, addition, move, promotion, removal
@@ -42,7 +42,7 @@ class HealingTimes:
     replace_after_seconds: float
     lapse_seconds: float = limits.HEALING_LAPSE_SECONDS
     namesake_seconds: float = limits.HEALING_NAMESAKE_SECONDS
-    well_seconds: float = limits.HEALING_WELL_SECONDS
+    healthy_seconds: float = limits.HEALING_HEALTHY_SECONDS
     forget_seconds: float = limits.HEALING_FORGET_SECONDS
     window_seconds: float = limits.HEALING_WINDOW_SECONDS
 
@@ -122,13 +122,13 @@ class HealingPolicy:
     """Makes membership decisions while this member is the leader. Call :meth:`observe` before each query.
 
     Attributes:
-        contacts: The failure detector, valid while this member is the leader.
+        detector: The failure detector, valid while this member is the leader.
     """
 
     def __init__(self, raft: RawNode, times: HealingTimes) -> None:
         self._raft = raft
         self._times = times
-        self.contacts = Contacts(times.lapse_seconds)
+        self.detector = FailureDetector(times.lapse_seconds)
         self._membership = Membership()
         self._voters: list[Member] = []
         self._spares: list[Member] = []
@@ -161,10 +161,10 @@ class HealingPolicy:
             return
         if raft.term != self._term:
             self._term, self._awaited_index = raft.term, raft.last_index()
-            self.contacts = Contacts(self._times.lapse_seconds)
+            self.detector = FailureDetector(self._times.lapse_seconds)
             self._asking_since, self._moves = {}, {}
         status = raft.status()
-        self.contacts.observe(status, self._now)
+        self.detector.observe(status, self._now)
         members = [member for member in membership.members() if member.member_id in status.progress]
         self._voters = [member for member in members if not member.is_learner]
         self._spares = [member for member in members if member.is_learner]
@@ -197,7 +197,7 @@ class HealingPolicy:
         rivals = [one for one in self._voters + self._spares if one is not known and _is_same_machine(one, applicant)]
         if known is not None:
             self._moves[applicant.id] = applicant, self._now
-            rivals = [rival for rival in rivals if not self._makes_way(rival, applicant)]
+            rivals = [rival for rival in rivals if not self._is_moving_away(rival, applicant)]
         for rival in rivals:
             self._check_is_gone(rival, applicant)
         if spare := next((rival for rival in rivals if rival.is_learner), None):
@@ -212,7 +212,7 @@ class HealingPolicy:
         words = f"admitted {_named(member)} at {','.join(member.peer_urls)} as a spare"
         return MemberDecision(DecisionKind.ADMIT, addition(member), words)
 
-    def _makes_way(self, rival: Member, applicant: Applicant) -> bool:
+    def _is_moving_away(self, rival: Member, applicant: Applicant) -> bool:
         """Return whether a member just asked to move elsewhere. Without this, an address swap would deadlock."""
         if rival.member_id not in self._moves:
             return False
@@ -222,14 +222,14 @@ class HealingPolicy:
     def _check_is_gone(self, rival: Member, applicant: Applicant) -> None:
         """Reject a machine while a member with its name or URL may still be alive."""
         times = self._times
-        silent_seconds = self.contacts.silent_seconds(rival.member_id)
+        silent_seconds = self.detector.silent_seconds(rival.member_id)
         if silent_seconds >= times.namesake_seconds:
             return
         oldest = self._now - 2 * times.namesake_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
         # Only a response well after the first request is certain not to come from the machine's previous incarnation.
-        if self.contacts.well_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
+        if self.detector.healthy_seconds(rival.member_id) and asking_seconds - silent_seconds > times.lapse_seconds:
             raise KvError(
                 f"kvserver: {applicant} cannot join, since the member {rival.name} runs at "
                 f"{','.join(rival.peer_urls)}; give each machine its own --name and peer URL",
@@ -254,7 +254,7 @@ class HealingPolicy:
         if not self._has_called_roll:
             self._has_called_roll = True
             return SettingsDecision({}, {})
-        if not all(self.contacts.has_entry(one.member_id, self._awaited_index) for one in self._well_members()):
+        if not all(self.detector.has_entry(one.member_id, self._awaited_index) for one in self._healthy_members()):
             return None
         self._has_called_roll = False
         return decision
@@ -276,28 +276,28 @@ class HealingPolicy:
         size = wanted_size(self._membership)
         if len(self._voters) <= size:
             return SettingsDecision({SHRINKING: None}, {SIZE: str(size)})
-        is_present = self.contacts.is_present
+        is_present = self.detector.is_present
         # Remove the last by name (m10 after m9), because those are the pods that a StatefulSet stops.
         ordered = sorted(self._voters, key=lambda one: (not is_present(one.member_id), len(one.name), one.name))
         if self._raft.id not in [voter.member_id for voter in ordered[:size]]:
             return self._hand_over(ordered[:size])  # first, since the new leader restarts its timers
         leaving = ordered[-1]
-        if not self._can_do_without(leaving):
+        if not self._can_remove(leaving):
             return None
         words = f"removed {_named(leaving)}: the cluster was resized to {size}"
         return MemberDecision(DecisionKind.SHRINK, removal(leaving.member_id), words)
 
     def _hand_over(self, staying: list[Member]) -> HandoverDecision | None:
-        heir = next(filter(self._is_well, staying), None)
-        if heir is None or self._now < self._next_handover:
+        target = next(filter(self._is_healthy, staying), None)
+        if target is None or self._now < self._next_handover:
             return None
-        self._next_handover = self._now + self._times.well_seconds  # writes wait during each attempt
-        return HandoverDecision(heir.member_id, f"handed leadership to {_named(heir)}, which stays a voter")
+        self._next_handover = self._now + self._times.healthy_seconds  # writes wait during each attempt
+        return HandoverDecision(target.member_id, f"handed leadership to {_named(target)}, which stays a voter")
 
     def _promote(self) -> MemberDecision | None:
         ready, count = self._ready(), len(self._voters)
         grows = count < wanted_size(self._membership) and len(ready) >= 2
-        if not ready or not (count % 2 == 0 or (grows and self._count_well(self._voters) == count)):
+        if not ready or not (count % 2 == 0 or (grows and self._count_healthy(self._voters) == count)):
             return None
         spare = min(ready, key=lambda one: (one.member_id != self._successor, _succeeds_any(one, self._voters)))
         words = f"promoted {_named(spare)}: there are {count + 1} voters now"
@@ -308,11 +308,11 @@ class HealingPolicy:
         if not ready:
             return None
         for voter in sorted(self._silent(self._voters), key=lambda one: self._namesake(one) is None):
-            silent_seconds = self.contacts.silent_seconds(voter.member_id)
+            silent_seconds = self.detector.silent_seconds(voter.member_id)
             namesake = self._namesake(voter)
-            if not self._can_do_without(voter):
+            if not self._can_remove(voter):
                 continue
-            if namesake and self._is_well(namesake) and silent_seconds >= self._times.namesake_seconds:
+            if namesake and self._is_healthy(namesake) and silent_seconds >= self._times.namesake_seconds:
                 spare = namesake if namesake.is_learner else ready[0]
             elif self._is_overdue(voter) and self._may_replace_more():
                 if voter.member_id not in self._noted():
@@ -327,7 +327,7 @@ class HealingPolicy:
 
     def _forget(self) -> MemberDecision | SettingsDecision | None:
         for spare in self._spares:
-            silent_seconds = self.contacts.silent_seconds(spare.member_id)
+            silent_seconds = self.detector.silent_seconds(spare.member_id)
             # A spare without a name was added manually and has not started yet.
             if spare.name and self._is_overdue(spare) and silent_seconds >= self._times.forget_seconds:
                 words = f"removed the spare {_named(spare)}, silent for {silent_seconds:.0f} s"
@@ -337,10 +337,12 @@ class HealingPolicy:
 
     def waiting(self) -> list[str]:
         """Return what the cluster is waiting for, from the leader's view. Each message is stable while it applies."""
-        reasons = [f"{_named(voter)} is silent: {self._prospect(voter)}" for voter in self._silent(self._voters)]
+        reasons = [
+            f"{_named(voter)} is silent: {self._replacement_plan(voter)}" for voter in self._silent(self._voters)
+        ]
         for voter in self._voters:
             twin = self._namesake(voter)
-            if self._is_well(voter) and twin and twin.is_learner and twin.name == voter.name:
+            if self._is_healthy(voter) and twin and twin.is_learner and twin.name == voter.name:
                 places = " and ".join(",".join(one.peer_urls) for one in (voter, twin))
                 reasons.append(f"two machines run as {voter.name}, at {places}: stop one, or give it another --name")
         count, size = len(self._voters), wanted_size(self._membership)
@@ -354,19 +356,19 @@ class HealingPolicy:
             lacking = size - count - len(self._spares) + len(self._silent(self._spares))
             need = f"start {lacking} more with --join" if lacking > 0 else "spares are promoted when all have kept up"
             reasons.append(f"{count} of {size} machines vote: {need}")
-        elif count == 1 and (spares := sum(self.contacts.is_present(one.member_id) for one in self._spares)) >= 2:
+        elif count == 1 and (spares := sum(self.detector.is_present(one.member_id) for one in self._spares)) >= 2:
             reasons.append(
                 f"{spares + 1} machines run and only one votes, so its failure stops the cluster: run 'kvctl cluster "
                 "resize 3', or stop the spares"
             )
         return reasons
 
-    def _prospect(self, voter: Member) -> str:
+    def _replacement_plan(self, voter: Member) -> str:
         """Describe what will happen to a silent voter."""
         times = self._times
         namesake = self._namesake(voter)
         if namesake and namesake.is_learner:
-            return f"the new {namesake.name} takes its place when it has kept up for {times.well_seconds:g} s"
+            return f"the new {namesake.name} takes its place when it has kept up for {times.healthy_seconds:g} s"
         if not times.replace_after_seconds:
             return "start it again, if need be on an empty disk; with --replace-after=0 no spare takes its place"
         if self._silent(self._spares) == self._spares:
@@ -386,7 +388,7 @@ class HealingPolicy:
         if not (own and own.is_learner and self._membership.settings):
             return False
         voters = [member for member in self._membership.members() if not member.is_learner]
-        is_growing = self._can_grow() and self._now - self._could_not_grow_at < 3 * self._times.well_seconds
+        is_growing = self._can_grow() and self._now - self._could_not_grow_at < 3 * self._times.healthy_seconds
         return _succeeds_any(own, voters) or len(voters) % 2 == 0 or is_growing
 
     def _can_grow(self) -> bool:
@@ -394,36 +396,36 @@ class HealingPolicy:
         membership = self._membership
         return _count_voters(membership) + 2 <= min(wanted_size(membership), len(membership.members()))
 
-    def _is_well(self, member: Member) -> bool:
-        return self.contacts.well_seconds(member.member_id) >= self._times.well_seconds
+    def _is_healthy(self, member: Member) -> bool:
+        return self.detector.healthy_seconds(member.member_id) >= self._times.healthy_seconds
 
-    def _count_well(self, members: Iterable[Member]) -> int:
-        return sum(map(self._is_well, members))
+    def _count_healthy(self, members: Iterable[Member]) -> int:
+        return sum(map(self._is_healthy, members))
 
-    def _well_members(self) -> list[Member]:
-        return list(filter(self._is_well, self._voters + self._spares))
+    def _healthy_members(self) -> list[Member]:
+        return list(filter(self._is_healthy, self._voters + self._spares))
 
     def _ready(self) -> list[Member]:
-        return [spare for spare in self._spares if self._is_well(spare)]
+        return [spare for spare in self._spares if self._is_healthy(spare)]
 
     def _silent(self, members: Iterable[Member]) -> list[Member]:
-        return [member for member in members if self.contacts.is_silent(member.member_id)]
+        return [member for member in members if self.detector.is_silent(member.member_id)]
 
     def _is_overdue(self, member: Member) -> bool:
-        return 0 < self._times.replace_after_seconds <= self.contacts.silent_seconds(member.member_id) and (
-            self.contacts.is_silent(member.member_id)
+        return 0 < self._times.replace_after_seconds <= self.detector.silent_seconds(member.member_id) and (
+            self.detector.is_silent(member.member_id)
         )
 
-    def _can_do_without(self, voter: Member) -> bool:
+    def _can_remove(self, voter: Member) -> bool:
         remaining = [other for other in self._voters if other is not voter]
-        return 2 * self._count_well(remaining) > len(remaining)
+        return 2 * self._count_healthy(remaining) > len(remaining)
 
     def _namesake(self, voter: Member) -> Member | None:
         """Return the running member with a silent voter's name, or the spare at its address."""
         same = [one for one in self._spares if _is_same_machine(one, voter)]
         # A voter at that address has moved there, and the silent voter may be about to move too.
         same += [one for one in self._voters if one is not voter and one.name and one.name == voter.name]
-        return next((member for member in same if not self.contacts.is_silent(member.member_id)), None)
+        return next((member for member in same if not self.detector.is_silent(member.member_id)), None)
 
     def _noted(self) -> list[int]:
         return [int(text, 16) for text in self._membership.settings.get(REPLACED, "").split()]

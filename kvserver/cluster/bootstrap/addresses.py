@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterable
 from dataclasses import replace
 
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import MEMBERS_CA
 from kvserver.config import Config
 from kvserver.config.flag_parsing import address_of
@@ -84,7 +84,7 @@ async def join_urls(config: Config) -> list[str]:
     return sorted(found)
 
 
-def member_config(config: Config, home: Home) -> Config:
+def member_config(config: Config, home: ClusterDir) -> Config:
     """Return the effective configuration of a machine that belongs to a cluster.
 
     Raises:

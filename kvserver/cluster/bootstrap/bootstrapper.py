@@ -16,19 +16,19 @@ from dataclasses import replace
 
 from kvserver import limits
 from kvserver.cluster.bootstrap import addresses
-from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
 from kvserver.cluster.bootstrap.formation import (
     Applicant,
-    Charter,
+    Bootstrap,
+    BootstrapBlocker,
+    BootstrapProposal,
     Formation,
-    Found,
-    Hindrance,
     Join,
+    MachineStatus,
     Promise,
-    Standing,
 )
-from kvserver.cluster.bootstrap.initial_state import Beginning, beginning_of
-from kvserver.cluster.bootstrap.join_channel import Answerer, Json, UnknownTokenError, call
+from kvserver.cluster.bootstrap.initial_state import InitialState, initial_state_of
+from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, UnknownTokenError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.cluster.ca import (
     MACHINE_CERTIFICATES,
@@ -51,7 +51,7 @@ from kvserver.web.listener import Listener
 log = logging.getLogger("kvserver.cluster.arrival")
 
 
-async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
+async def query_statuses(urls: Sequence[str], token: JoinToken) -> tuple[dict[str, Json], list[KvError]]:
     """Query the machines' status. Return the responses by URL, and the errors of those that failed."""
     failures = []
 
@@ -67,17 +67,17 @@ async def ask_standings(urls: Sequence[str], token: JoinToken) -> tuple[dict[str
 
 
 def _is_member(answer: Json) -> bool:
-    return bool(answer["standing"] and Standing.from_fields(answer["standing"]).cluster_id)
+    return bool(answer["standing"] and MachineStatus.from_fields(answer["standing"]).cluster_id)
 
 
-class Arrival:
+class Bootstrapper:
     """Bootstraps or joins a cluster on behalf of one machine.
 
     Raises:
         ConfigError: The token cannot be read.
     """
 
-    def __init__(self, config: Config, home: Home, clock: Clock, rng: Rng) -> None:
+    def __init__(self, config: Config, home: ClusterDir, clock: Clock, rng: Rng) -> None:
         self._config = config
         self._home = home
         self._clock = clock
@@ -98,18 +98,18 @@ class Arrival:
         """
         config = self._config
         self._home.save(self._home.record)
-        answerer = Answerer(self._home.path, lambda: [self._token.verifier()], self._answer)
-        listener = Listener("listen-peer-urls", config.listen_peer_urls, grpc=None, http=None, join=answerer.take)
+        channel = ChannelServer(self._home.path, lambda: [self._token.verifier()], self._answer)
+        listener = Listener("listen-peer-urls", config.listen_peer_urls, grpc=None, http=None, join=channel.take)
         listener.bind()
         try:
             listener.start()
             await self._rounds()
         finally:
             listener.close()
-            await answerer.close()
+            await channel.close()
 
     async def _rounds(self) -> None:
-        told, pause = "", limits.JOIN_PAUSE_SECONDS_MIN
+        logged, delay = "", limits.JOIN_PAUSE_SECONDS_MIN
         warned_at = self._clock.monotonic()
         while not self._home.record.cluster_id:
             try:
@@ -121,14 +121,16 @@ class Arrival:
             failures = [error.message for error in self._failures]
             if refusals := sorted(one.message for one in self._failures if isinstance(one, UnknownTokenError)):
                 reason = f"{refusals[0]}; {reason}"
-            if self._clock.monotonic() - warned_at > limits.WAITING_NEWS_SECONDS:
+            if self._clock.monotonic() - warned_at > limits.WAITING_LOG_SECONDS:
                 warned_at = self._clock.monotonic()
                 log.warning("no cluster yet: %s", reason, extra={"failures": failures})
-            elif reason != told:
+            elif reason != logged:
                 log.info("no cluster yet: %s", reason, extra={"failures": failures})
-            pause = min(1.5 * pause, limits.JOIN_PAUSE_SECONDS_MAX) if reason == told else limits.JOIN_PAUSE_SECONDS_MIN
-            told = reason
-            await asyncio.sleep(pause)
+            delay = (
+                min(1.5 * delay, limits.JOIN_PAUSE_SECONDS_MAX) if reason == logged else limits.JOIN_PAUSE_SECONDS_MIN
+            )
+            logged = reason
+            await asyncio.sleep(delay)
 
     async def _round(self) -> str:
         """Poll all machines and take one step. Return the reason for waiting, if any."""
@@ -137,9 +139,9 @@ class Arrival:
             self._token = JoinToken.read(config.token_file)
         except ConfigError as error:
             return str(error)  # the file is being replaced
-        beginning = await asyncio.to_thread(beginning_of, config, home)
+        beginning = await asyncio.to_thread(initial_state_of, config, home)
         if beginning.content != home.record.content:
-            self._begin_anew(beginning.content)
+            self._reset_identity(beginning.content)
         urls = await addresses.join_urls(config)
         size = founders_expected(config)
         if self._formation is None:
@@ -149,23 +151,23 @@ class Arrival:
                 return "this machine is not at any address of --join, and no cluster member was found there"
             machine = Applicant(home.record.id, addresses.name_of(config, peer_urls[0]), peer_urls)
             if self._is_id_from_disk and not Formation.may_keep_id(machine, home.record.promise):
-                self._begin_anew(beginning.content)
+                self._reset_identity(beginning.content)
                 machine = replace(machine, id=home.record.id)
             self._formation = Formation(
                 machine, size, self._rng, promise=home.record.promise, content=beginning.content
             )
         formation = self._formation
         machine = formation.standing().machine
-        answers = await self._ask(formation.whom_to_ask(urls), beginning)
-        standings = {url: Standing.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
+        answers = await self._ask(formation.addresses_to_poll(urls), beginning)
+        standings = {url: MachineStatus.from_fields(one["standing"]) for url, one in answers.items() if one["standing"]}
         if not any(one.cluster_id for one in standings.values()):
             self._check_clock(beginning)
-        step = formation.decide(urls, standings, self._hindrance(beginning))
+        step = formation.decide(urls, standings, self._blocker(beginning))
         if isinstance(step, Promise):
-            await self._promise(step.charter, beginning)
-            formation.promised(step.charter)
-        elif isinstance(step, Found):
-            self._found(step.charter)
+            await self._promise(step.proposal, beginning)
+            formation.promised(step.proposal)
+        elif isinstance(step, Bootstrap):
+            self._bootstrap(step.proposal)
         elif isinstance(step, Join):
             via = step.via[self._rng.randrange(0, len(step.via))]  # any one of them may be partitioned from the others
             await self._join(machine, step.cluster_id, via, answers[via])
@@ -180,42 +182,42 @@ class Arrival:
             )
         return ""
 
-    def _begin_anew(self, content: str) -> None:
+    def _reset_identity(self, content: str) -> None:
         """Take a new ID, which voids any promise or request made under the old one."""
         self._home.renew_identity(content)
         self._is_id_from_disk = False
         self._formation = None
 
-    def _check_clock(self, beginning: Beginning) -> None:
-        """Refuse to bootstrap with a clearly wrong clock, which would determine CA validity and a restore's revision."""
+    def _check_clock(self, beginning: InitialState) -> None:
+        """Refuse to bootstrap with a clearly wrong clock, since CA dates and the restore revision depend on it."""
         now = time.time()
         if problem := clock_problem(now):
             raise KvError(problem)
-        if beginning.is_restore and now < self._token.created - limits.JOIN_TOKEN_FOUNDING_SECONDS:
+        if beginning.is_restore and now < self._token.created - limits.JOIN_TOKEN_BOOTSTRAP_SECONDS:
             raise KvError(
                 "this machine's clock is more than a day behind the token's creation; set the clock, or give all "
                 "machines a token from 'kvserver token create --new'"
             )
 
-    def _hindrance(self, beginning: Beginning) -> Hindrance:
+    def _blocker(self, beginning: InitialState) -> BootstrapBlocker:
         if beginning.is_restore:
             if not self._token.fits(fingerprint(beginning.authorities)):
                 raise KvError(
                     "the token names CAs that were not restored: repeat 'kvserver restore' with "
                     "--authorities, or give all machines a token from 'kvserver token create --new'"
                 )
-            return Hindrance.NONE
+            return BootstrapBlocker.NONE
         if self._home.was_member():
-            return Hindrance.FORMER_MEMBER
-        return Hindrance.NONE if self._token.may_found(time.time()) else Hindrance.OLD_TOKEN
+            return BootstrapBlocker.FORMER_MEMBER
+        return BootstrapBlocker.NONE if self._token.may_bootstrap(time.time()) else BootstrapBlocker.OLD_TOKEN
 
-    async def _ask(self, urls: Sequence[str], beginning: Beginning) -> dict[str, Json]:
+    async def _ask(self, urls: Sequence[str], beginning: InitialState) -> dict[str, Json]:
         """Return the responses by URL. If none is from a member, also query this machine's former peers."""
-        answers, self._failures = await ask_standings(urls, self._token)
+        answers, self._failures = await query_statuses(urls, self._token)
         if not (beginning.is_restore or any(map(_is_member, answers.values()))):
             # The cluster that removed this machine may no longer include any --join address.
-            former = [url for url in self._home.former_others(self._config.join) if url not in urls]
-            others, _ = await ask_standings(former, self._token)
+            former = [url for url in self._home.former_peers(self._config.join) if url not in urls]
+            others, _ = await query_statuses(former, self._token)
             answers |= {url: answer for url, answer in others.items() if _is_member(answer)}
         return answers
 
@@ -240,32 +242,32 @@ class Arrival:
             return {"files": record.proposed[str(record.promise.cluster_id)]}
         raise KvError("the queried machine has restarted its bootstrap", Code.UNAVAILABLE)
 
-    async def _promise(self, charter: Charter | None, beginning: Beginning) -> None:
+    async def _promise(self, proposal: BootstrapProposal | None, beginning: InitialState) -> None:
         record = self._home.record
         proposed = dict(record.proposed)  # keep earlier proposals: another machine may have started with one
-        if charter is not None:
-            proposed[str(charter.cluster_id)] = await self._authorities_of(charter, beginning)
-        self._home.save(replace(record, promise=charter, proposed=proposed))
+        if proposal is not None:
+            proposed[str(proposal.cluster_id)] = await self._authorities_of(proposal, beginning)
+        self._home.save(replace(record, promise=proposal, proposed=proposed))
 
-    async def _authorities_of(self, charter: Charter, beginning: Beginning) -> PemFiles:
-        proposer = charter.founders[0]
+    async def _authorities_of(self, proposal: BootstrapProposal, beginning: InitialState) -> PemFiles:
+        proposer = proposal.founders[0]
         if self._config.has_own_peer_certificate:
             return {}
         if proposer.id == self._home.record.id:
-            return beginning.authorities or new_authorities(charter.cluster_id)
-        answer = await call(proposer.peer_urls[0], self._token, {"ask": "proposal", "cluster_id": charter.cluster_id})
+            return beginning.authorities or new_authorities(proposal.cluster_id)
+        answer = await call(proposer.peer_urls[0], self._token, {"ask": "proposal", "cluster_id": proposal.cluster_id})
         return only(answer["files"], SAVED)
 
-    def _found(self, charter: Charter) -> None:
+    def _bootstrap(self, proposal: BootstrapProposal) -> None:
         home = self._home
-        if str(charter.cluster_id) not in home.record.proposed:  # a disk copied from before the promise
-            self._begin_anew(home.record.content)
+        if str(proposal.cluster_id) not in home.record.proposed:  # a disk copied from before the promise
+            self._reset_identity(home.record.content)
             return
-        machine = next(founder for founder in charter.founders if founder.id == home.record.id)
-        if files := home.record.proposed[str(charter.cluster_id)]:
+        machine = next(founder for founder in proposal.founders if founder.id == home.record.id)
+        if files := home.record.proposed[str(proposal.cluster_id)]:
             home.write(files | Authorities(files).sign_machine(self._signing_request(machine), member_id=machine.id))
-        home.save(replace(self._record(machine, charter.cluster_id), promise=charter))
-        log.info("bootstrapping cluster %x with %s", charter.cluster_id, ", ".join(map(str, charter.founders)))
+        home.save(replace(self._record(machine, proposal.cluster_id), promise=proposal))
+        log.info("bootstrapping cluster %x with %s", proposal.cluster_id, ", ".join(map(str, proposal.founders)))
 
     async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
         config, home = self._config, self._home
@@ -283,7 +285,7 @@ class Arrival:
         if "refused" in answer:
             raise ConfigError(answer["refused"])
         if "removed" in answer:
-            self._begin_anew(home.record.content)
+            self._reset_identity(home.record.content)
             return
         authority = fingerprint(answer["files"]) if needs_certificates else ""
         if not (config.has_own_peer_certificate or self._token.fits(authority)):

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
-from kvserver.cluster.bootstrap.formation import Charter, JsonValue
+from kvserver.cluster.bootstrap.formation import BootstrapProposal, JsonValue
 from kvserver.cluster.bootstrap.join_tokens import NO_AUTHORITY, JoinToken
 from kvserver.cluster.ca import KEYS, MEMBERS_CA, PemFiles, SigningRequest, read_files
 from kvserver.config.join_flags import CLUSTER_FOLDER
@@ -39,7 +39,7 @@ _RECORD = "machine.json"
 _OPERATOR_TOKEN = "operator.token"
 OPERATOR_URL = "operator.url"
 _OTHERS = "others.urls"
-_ASIDE = "replaced-"
+_ARCHIVE_PREFIX = "replaced-"
 _MACHINE_KEYS = ("member.key", "admin.key")
 
 
@@ -62,7 +62,7 @@ class MachineRecord(JsonValue):
 
     id: int = field(default_factory=lambda: secrets.randbelow((1 << 64) - 1) + 1)
     content: str = ""
-    promise: Charter | None = None
+    promise: BootstrapProposal | None = None
     proposed: Mapping[str, PemFiles] = field(default_factory=dict, repr=False)
     cluster_id: int = 0
     name: str = ""
@@ -75,11 +75,11 @@ class MachineRecord(JsonValue):
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
         """Build a record from a parsed JSON object."""
         record = cls(**{name: fields[name] for name in cls.__dataclass_fields__})
-        promise = Charter.from_fields(fields["promise"]) if fields["promise"] else None
+        promise = BootstrapProposal.from_fields(fields["promise"]) if fields["promise"] else None
         return replace(record, promise=promise, peer_urls=tuple(record.peer_urls))
 
 
-class Home:
+class ClusterDir:
     """Reads and writes one machine's cluster state files.
 
     Attributes:
@@ -101,9 +101,9 @@ class Home:
     def create(self) -> None:
         """Create the directory if it does not exist."""
         self._fs.mkdir(str(self.path))
-        self.hand_over(self.path.parent, self.path)
+        self.chown_to_owner(self.path.parent, self.path)
 
-    def hand_over(self, *paths: Path) -> None:
+    def chown_to_owner(self, *paths: Path) -> None:
         """Chown files created by root to the owner of the data directory, which the server runs as."""
         owner = self.data_path.stat()
         for path in paths:
@@ -148,7 +148,7 @@ class Home:
     def drop_keys(self) -> None:
         """Delete the CA keys, including their copies in archived data."""
         present = self.read(MEMBERS_CA)
-        for folder in (self.path, *self.data_path.glob(f"{_ASIDE}*/{self.path.name}")):
+        for folder in (self.path, *self.data_path.glob(f"{_ARCHIVE_PREFIX}*/{self.path.name}")):
             if read_files(folder, [MEMBERS_CA]) == present:  # another cluster's keys may be the last copy
                 for name in KEYS:
                     (folder / name).unlink(missing_ok=True)
@@ -172,7 +172,7 @@ class Home:
         if not path.exists():
             self.create()
             self.write({_OPERATOR_TOKEN: JoinToken(0, NO_AUTHORITY).text()})
-            self.hand_over(path)
+            self.chown_to_owner(path)
         return JoinToken.read(path)
 
     def write_admin_env(self, endpoints: Sequence[str]) -> None:
@@ -188,9 +188,9 @@ class Home:
 
     def was_member(self) -> bool:
         """Return whether the directory holds the archived data of a former member."""
-        return any(self.data_path.glob(f"{_ASIDE}*"))
+        return any(self.data_path.glob(f"{_ARCHIVE_PREFIX}*"))
 
-    def note_others(self, join: Sequence[str], urls: Sequence[str]) -> None:
+    def save_peers(self, join: Sequence[str], urls: Sequence[str]) -> None:
         """Store the other members' peer URLs, along with the ``--join`` value that led to them."""
         text = "\n".join([",".join(join), *urls])
         if self.read(_OTHERS).get(_OTHERS, "") != text:
@@ -200,20 +200,20 @@ class Home:
         """Return the other members' peer URLs as last stored."""
         return self.read(_OTHERS).get(_OTHERS, "").split("\n")[1:]
 
-    def former_others(self, join: Sequence[str]) -> list[str]:
+    def former_peers(self, join: Sequence[str]) -> list[str]:
         """Return the peer URLs in the most recently archived data, provided ``--join`` has not changed."""
-        files = sorted(self.data_path.glob(f"{_ASIDE}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
+        files = sorted(self.data_path.glob(f"{_ARCHIVE_PREFIX}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
         listed, *urls = (files[-1].read_text() if files else "").split("\n")
         return urls if listed == ",".join(join) else []
 
-    def put_aside(self, wal_path: Path, *, is_empty: bool = False) -> None:
+    def archive(self, wal_path: Path, *, is_empty: bool = False) -> None:
         """Archive a removed member's data under another name. Resumes after a crash.
 
         If the WAL ``is_empty``, the data is deleted instead, because an unreachable spare is removed repeatedly.
         """
         self.save(replace(self.record, is_removed=True))
         member = self.path.parent
-        name = f"{_ASIDE}{self.record.id:x}"
+        name = f"{_ARCHIVE_PREFIX}{self.record.id:x}"
         while (self.data_path / name).exists():  # the archive was copied back
             name += "+"
         kept = [self.data_path / name]

@@ -76,7 +76,7 @@ class Applicant(JsonValue):
 
 
 @dataclass(frozen=True, slots=True)
-class Charter(JsonValue):
+class BootstrapProposal(JsonValue):
     """A proposed cluster: a fresh random cluster ID and the founders, sorted by ID. The first is the proposer."""
 
     cluster_id: int
@@ -92,7 +92,7 @@ class Charter(JsonValue):
         return cls(int(fields["cluster_id"]), tuple(map(Applicant.from_fields, fields["founders"])))
 
 
-class Hindrance(StrEnum):
+class BootstrapBlocker(StrEnum):
     """The reason why a machine may join a cluster but not bootstrap one."""
 
     NONE = ""
@@ -101,7 +101,7 @@ class Hindrance(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing(JsonValue):
+class MachineStatus(JsonValue):
     """The status that a machine reports to machines looking for a cluster.
 
     Attributes:
@@ -115,9 +115,9 @@ class Standing(JsonValue):
 
     machine: Applicant
     sees: tuple[int, ...] = ()
-    promise: Charter | None = None
+    promise: BootstrapProposal | None = None
     cluster_id: int = 0
-    hindrance: Hindrance = Hindrance.NONE
+    hindrance: BootstrapBlocker = BootstrapBlocker.NONE
     content: str = ""
 
     @classmethod
@@ -126,9 +126,9 @@ class Standing(JsonValue):
         return cls(
             Applicant.from_fields(fields["machine"]),
             tuple(map(int, fields["sees"])),
-            Charter.from_fields(fields["promise"]) if fields["promise"] else None,
+            BootstrapProposal.from_fields(fields["promise"]) if fields["promise"] else None,
             int(fields["cluster_id"]),
-            Hindrance(fields["hindrance"]),
+            BootstrapBlocker(fields["hindrance"]),
             str(fields["content"]),
         )
 
@@ -144,14 +144,14 @@ class Wait:
 class Promise:
     """Step: persist this promise, replacing the previous one, then call :meth:`Formation.promised`."""
 
-    charter: Charter | None
+    proposal: BootstrapProposal | None
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Bootstrap:
     """Step: start as a founder. ``via`` lists the machines that have started; it is empty for the proposer."""
 
-    charter: Charter
+    proposal: BootstrapProposal
     via: tuple[str, ...] = ()
 
 
@@ -163,12 +163,12 @@ class Join:
     via: tuple[str, ...]
 
 
-Answers = Mapping[str, Standing | None]
+Responses = Mapping[str, MachineStatus | None]
 """One round's responses by address. None if there was no response or no proof of the token."""
 
-_HINDRANCES = {
-    Hindrance.OLD_TOKEN: "has a token that no longer allows bootstrapping",
-    Hindrance.FORMER_MEMBER: "was a member of a cluster before",
+_BLOCKER_REASONS = {
+    BootstrapBlocker.OLD_TOKEN: "has a token that no longer allows bootstrapping",
+    BootstrapBlocker.FORMER_MEMBER: "was a member of a cluster before",
 }
 
 
@@ -184,7 +184,7 @@ class Formation:
     """
 
     def __init__(
-        self, machine: Applicant, size: int, rng: Rng, *, promise: Charter | None = None, content: str = ""
+        self, machine: Applicant, size: int, rng: Rng, *, promise: BootstrapProposal | None = None, content: str = ""
     ) -> None:
         self._machine = machine
         self._size = size
@@ -192,40 +192,40 @@ class Formation:
         self._promise = promise
         self._content = content
         self._seen: tuple[Applicant, ...] = ()
-        self._hindrance = Hindrance.NONE
+        self._blocker = BootstrapBlocker.NONE
 
     @staticmethod
-    def may_keep_id(machine: Applicant, promise: Charter | None) -> bool:
+    def may_keep_id(machine: Applicant, promise: BootstrapProposal | None) -> bool:
         """Return whether a starting machine may reuse the ID on its disk, which may come from a cloned image.
 
         Only a promise depends on the ID, and it binds the ID to one address. A new ID is as safe as a new disk.
         """
         return promise is not None and machine in promise.founders
 
-    def standing(self) -> Standing:
+    def standing(self) -> MachineStatus:
         """Return the status to report to other machines."""
-        return Standing(self._machine, _ids(self._seen), self._promise, 0, self._hindrance, self._content)
+        return MachineStatus(self._machine, _ids(self._seen), self._promise, 0, self._blocker, self._content)
 
-    def promised(self, charter: Charter | None) -> None:
+    def promised(self, proposal: BootstrapProposal | None) -> None:
         """Record that a :class:`Promise` is durable."""
-        self._promise = charter
+        self._promise = proposal
 
-    def whom_to_ask(self, addresses: Sequence[str]) -> tuple[str, ...]:
+    def addresses_to_poll(self, addresses: Sequence[str]) -> tuple[str, ...]:
         """Return the addresses to poll next: those in ``--join`` and the URLs that founders advertise."""
         founders = self._seen + (self._promise.founders if self._promise else ())
         return tuple(dict.fromkeys([*addresses, *(url for founder in founders for url in founder.peer_urls)]))
 
     def decide(
-        self, addresses: Sequence[str], answers: Answers, hindrance: Hindrance = Hindrance.NONE
-    ) -> Wait | Promise | Found | Join:
+        self, addresses: Sequence[str], answers: Responses, hindrance: BootstrapBlocker = BootstrapBlocker.NONE
+    ) -> Wait | Promise | Bootstrap | Join:
         """Return the step to take after a round.
 
         Args:
             addresses: The ``--join`` addresses.
-            answers: The responses from the addresses in :meth:`whom_to_ask`.
+            answers: The responses from the addresses in :meth:`addresses_to_poll`.
             hindrance: Why this machine cannot bootstrap now.
         """
-        self._hindrance = hindrance
+        self._blocker = hindrance
         self._seen = ()
         started = {address: one for address, one in answers.items() if one and one.cluster_id}
         if started:
@@ -236,55 +236,57 @@ class Formation:
             return Wait(f"no response from {', '.join(silent)}; bootstrapping needs all machines of --join")
         listed = {one.machine.id: one for address in addresses if (one := answers.get(address))}
         standings = [listed[machine_id] for machine_id in sorted(listed)]
-        if reason := self._unfit(standings):
+        if reason := self._ineligibility(standings):
             return Wait(reason)
         self._seen = tuple(one.machine for one in standings)
         if reason := self._disagreement(standings) or self._unreachable(answers):
             return Wait(reason)
-        return self._propose(standings) if self._seen[0] == self._machine else self._second(standings[0])
+        return self._propose(standings) if self._seen[0] == self._machine else self._endorse(standings[0])
 
-    def _follow(self, started: Mapping[str, Standing]) -> Wait | Found | Join:
+    def _follow(self, started: Mapping[str, MachineStatus]) -> Wait | Bootstrap | Join:
         """Return the step for entering an existing cluster."""
         for one in started.values():
-            charter = one.promise
-            if charter and charter.cluster_id == one.cluster_id and self._machine.id in _ids(charter.founders):
-                return Found(charter, tuple(at for at, other in started.items() if other.cluster_id == one.cluster_id))
+            proposal = one.promise
+            if proposal and proposal.cluster_id == one.cluster_id and self._machine.id in _ids(proposal.founders):
+                return Bootstrap(
+                    proposal, tuple(at for at, other in started.items() if other.cluster_id == one.cluster_id)
+                )
         clusters = {one.cluster_id: address for address, one in started.items()}
         if len(clusters) > 1:
             found = ", ".join(f"{cluster_id:x} at {address}" for cluster_id, address in clusters.items())
             return Wait(f"--join leads to different clusters: {found}; list the machines of one")
         return Join(next(iter(clusters)), tuple(started))
 
-    def _review(self, charter: Charter, answers: Answers) -> Wait | Promise | None:
+    def _review(self, proposal: BootstrapProposal, answers: Responses) -> Wait | Promise | None:
         """Return the step that a promise requires when no responder has started, or None to continue."""
         present = {one.machine.id: one for one in answers.values() if one}
-        absent = [founder for founder in charter.founders if founder.id not in present]
-        proposer = charter.founders[0]
+        absent = [founder for founder in proposal.founders if founder.id not in present]
+        proposer = proposal.founders[0]
         if proposer.id == self._machine.id:
-            ids = _ids(charter.founders)
+            ids = _ids(proposal.founders)
             is_void = any(present[one].sees not in ((), ids) for one in ids if one in present)
             is_void = is_void or any(answers.get(url) for founder in absent for url in founder.peer_urls)
             return Promise(None) if is_void else None
         if proposer.id in present:
-            return None if present[proposer.id].promise == charter else Promise(None)
+            return None if present[proposer.id].promise == proposal else Promise(None)
         if silent := [founder for founder in absent if not any(map(answers.get, founder.peer_urls))]:
             return Wait(f"no response from {_named(silent)}, which may have started the cluster that this one promised")
         return Promise(None)
 
-    def _unfit(self, standings: Sequence[Standing]) -> str:
+    def _ineligibility(self, standings: Sequence[MachineStatus]) -> str:
         """Return why the responding machines cannot bootstrap a cluster, or "" if they can."""
         machines = [one.machine for one in standings]
         if len(machines) != self._size:
             return f"bootstrapping needs exactly {self._size} machines, but --join leads to {_named(machines)}"
         for machine, hindrance in [
-            (self._machine, self._hindrance),
+            (self._machine, self._blocker),
             *((one.machine, one.hindrance) for one in standings),
         ]:
             if hindrance:
                 return (
-                    f"no machine of --join has data, and {machine} {_HINDRANCES[hindrance]}. If there was a cluster, "
-                    "it is lost: run 'kvserver restore BACKUP' on each machine. To begin a new one, give all machines "
-                    "empty data directories and a token from 'kvserver token create --new'"
+                    f"no machine of --join has data, and {machine} {_BLOCKER_REASONS[hindrance]}. If there was a "
+                    "cluster, it is lost: run 'kvserver restore BACKUP' on each machine. To start a new one, give all "
+                    "machines empty data directories and a token from 'kvserver token create --new'"
                 )
         if self._machine not in machines:
             return f"this machine is not in --join, and joins when {_named(machines)} have bootstrapped the cluster"
@@ -297,13 +299,13 @@ class Formation:
             )
         return ""
 
-    def _disagreement(self, standings: Sequence[Standing]) -> str:
+    def _disagreement(self, standings: Sequence[MachineStatus]) -> str:
         """Describe the machines that see a different set of founders, or return ""."""
         ids = _ids(self._seen)
         others = [one.machine for one in standings if one.sees != ids and one.machine != self._machine]
         return f"{_named(others)} cannot see the same machines yet; all need the same --join" if others else ""
 
-    def _unreachable(self, answers: Answers) -> str:
+    def _unreachable(self, answers: Responses) -> str:
         """Describe a founder that is unreachable at its advertised URL, or return ""."""
         for founder in self._seen:
             for url in founder.peer_urls:
@@ -312,18 +314,18 @@ class Formation:
                     return f"{founder.name} has not responded at {url}, its --initial-advertise-peer-urls"
         return ""
 
-    def _propose(self, standings: Sequence[Standing]) -> Wait | Promise | Found:
+    def _propose(self, standings: Sequence[MachineStatus]) -> Wait | Promise | Bootstrap:
         """Return the step for the proposer, the machine with the lowest ID."""
-        charter = self._promise
-        if charter and charter.founders[0].id != self._machine.id:
-            return _bound(charter)
-        if charter is None or charter.founders != self._seen:
-            return Promise(Charter(self._rng.randrange(1, 1 << 64), self._seen))
-        if missing := [one.machine for one in standings if one.promise != charter]:
+        proposal = self._promise
+        if proposal and proposal.founders[0].id != self._machine.id:
+            return _bound(proposal)
+        if proposal is None or proposal.founders != self._seen:
+            return Promise(BootstrapProposal(self._rng.randrange(1, 1 << 64), self._seen))
+        if missing := [one.machine for one in standings if one.promise != proposal]:
             return Wait(f"no promise yet from {_named(missing)}")
-        return Found(charter)
+        return Bootstrap(proposal)
 
-    def _second(self, proposer: Standing) -> Wait | Promise:
+    def _endorse(self, proposer: MachineStatus) -> Wait | Promise:
         """Return the step for a founder other than the proposer."""
         if self._promise:
             return _bound(self._promise)
@@ -332,8 +334,8 @@ class Formation:
         return Wait(f"no proposal yet from {proposer.machine}")
 
 
-def _bound(charter: Charter) -> Wait:
-    return Wait(f"waiting for {charter.founders[0]} to start the cluster that this machine promised")
+def _bound(proposal: BootstrapProposal) -> Wait:
+    return Wait(f"waiting for {proposal.founders[0]} to start the cluster that this machine promised")
 
 
 def _ids(machines: Iterable[Applicant]) -> tuple[int, ...]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.ca import SAVED, Authorities, PemFiles, fingerprint, read_files
 from kvserver.config import Config
 from kvserver.errors import DataDirError
@@ -24,7 +24,7 @@ _BACKUP = "backup.db"
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
+class InitialState:
     """The state that a machine would bootstrap a cluster with.
 
     Attributes:
@@ -40,7 +40,7 @@ class Beginning:
     is_restore: bool
 
 
-def beginning_of(config: Config, home: Home) -> Beginning:
+def initial_state_of(config: Config, home: ClusterDir) -> InitialState:
     """Return the state that a machine would bootstrap with. Raises ``DataDirError`` if the backup is corrupt."""
     staged = home.path / _STAGED
     is_restore = staged.is_dir()
@@ -51,10 +51,10 @@ def beginning_of(config: Config, home: Home) -> Beginning:
         backup and "bumped to the clock",  # 0.3.0 restores at another revision, so it must not be a co-founder
         "own certificates" if config.has_own_peer_certificate else fingerprint(authorities),
     )
-    return Beginning(" ".join(filter(None, parts)), backup, authorities, is_restore)
+    return InitialState(" ".join(filter(None, parts)), backup, authorities, is_restore)
 
 
-def stage(home: Home, backup: Path, authorities: Path | None) -> None:
+def stage(home: ClusterDir, backup: Path, authorities: Path | None) -> None:
     """Atomically stage a backup for the next bootstrap.
 
     Raises:
@@ -77,13 +77,13 @@ def stage(home: Home, backup: Path, authorities: Path | None) -> None:
         os.fsync(file.fileno())
     for name, text in files.items():
         replace_file(folder / name, text.encode(), 0o600)
-    home.hand_over(*folder.iterdir(), folder)
+    home.chown_to_owner(*folder.iterdir(), folder)
     OsFileSystem().fsync_dir(str(folder))
     folder.rename(home.path / _STAGED)
     OsFileSystem().fsync_dir(str(home.path))
 
 
-def discard(home: Home) -> None:
+def discard(home: ClusterDir) -> None:
     """Delete the files left by :func:`stage`."""
     staged, unfinished = home.path / _STAGED, home.path / _UNFINISHED
     if unfinished.exists():

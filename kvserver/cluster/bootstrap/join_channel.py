@@ -46,20 +46,20 @@ Json = dict[str, Any]
 
 _BYTES = 32
 """The size of each nonce, hash and proof."""
-_GO_ON = b"\x00"
+_ACK = b"\x00"
 
 
-class NoAnswerError(KvError):
+class NoResponseError(KvError):
     """No machine that knows the token responded. The message gives the address and the cause."""
 
     code = Code.UNAVAILABLE
 
 
-class UnknownTokenError(NoAnswerError):
+class UnknownTokenError(NoResponseError):
     """The machine is running but does not know the token."""
 
 
-class _Encrypted:
+class _TlsStream:
     """TLS over a stream. asyncio's own TLS leaks its socket if cancelled before the handshake."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, machine: TlsConnection) -> None:
@@ -109,7 +109,7 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
     """Send a request to a peer URL and return the response. The URL's scheme is ignored.
 
     Raises:
-        NoAnswerError: There was no authenticated response.
+        NoResponseError: There was no authenticated response.
         KvError: The machine returned an error.
     """
     address, place = address_of(url), url.partition("://")[2]
@@ -138,7 +138,7 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
         if "error" in answer:
             raise KvError(answer["error"], answer["code"])
         return answer
-    raise NoAnswerError(f"{place}: {reason}")
+    raise NoResponseError(f"{place}: {reason}")
 
 
 async def _exchange(
@@ -147,14 +147,14 @@ async def _exchange(
     """Return the response, or None if the server fails to prove the token."""
     if not writer.is_closing():
         writer.write(JOIN_GREETING)
-    if await reader.readexactly(1) != _GO_ON:
+    if await reader.readexactly(1) != _ACK:
         raise EOFError
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # the token proof authenticates the certificate
     machine = TlsConnection(context, server_side=False)
-    stream = _Encrypted(reader, writer, machine)
+    stream = _TlsStream(reader, writer, machine)
     await stream.handshake()
     opening = secrets.token_bytes(_BYTES) + _hash(body)
     transcript = _hash(machine.certificates()[0]) + await stream.read(_BYTES) + opening
@@ -165,7 +165,7 @@ async def _exchange(
     return await stream.read_frame()
 
 
-class Answerer:
+class ChannelServer:
     """The server side of the join channel.
 
     Args:
@@ -212,10 +212,10 @@ class Answerer:
             with ExitStack() as stack:
                 stack.callback(sock.close)
                 sock.recv(len(JOIN_GREETING))
-                sock.send(_GO_ON)
+                sock.send(_ACK)
                 reader, writer = await asyncio.open_connection(sock=sock)
                 stack.callback(writer.transport.abort)
-                stream = _Encrypted(reader, writer, TlsConnection(self._context, server_side=True))
+                stream = _TlsStream(reader, writer, TlsConnection(self._context, server_side=True))
                 async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
                     await stream.handshake()
                     proved = await self._receive(stream, host)
@@ -227,7 +227,7 @@ class Answerer:
         except (OSError, EOFError, ValueError) as error:
             log.debug("a request from %s was aborted: %r", host, error)
 
-    async def _receive(self, stream: _Encrypted, host: str) -> tuple[bytes, Verifier] | None:
+    async def _receive(self, stream: _TlsStream, host: str) -> tuple[bytes, Verifier] | None:
         """Return the request and the client's token, or None if authentication fails."""
         nonce = secrets.token_bytes(_BYTES)
         stream.write(nonce)

@@ -99,9 +99,9 @@ class JoinToken:
         """Return the token with its secret."""
         return f"kvjoin1.{self.created}.{self.authority}.{self.secret}"
 
-    def may_found(self, now: float) -> bool:
+    def may_bootstrap(self, now: float) -> bool:
         """Return whether the token can bootstrap an empty cluster. A clock far behind does not extend the window."""
-        return self.authority == FOUNDING and abs(now - self.created) < limits.JOIN_TOKEN_FOUNDING_SECONDS
+        return self.authority == FOUNDING and abs(now - self.created) < limits.JOIN_TOKEN_BOOTSTRAP_SECONDS
 
     def fits(self, fingerprint: str) -> bool:
         """Return whether the token pins this CA fingerprint, or pins none."""

@@ -18,9 +18,9 @@ from datetime import UTC, datetime
 from kvserver import limits
 from kvserver.cluster.autopilot.healer import Healer
 from kvserver.cluster.bootstrap import addresses
-from kvserver.cluster.bootstrap.bootstrapper import ask_standings
-from kvserver.cluster.bootstrap.cluster_dir import Home, MachineRecord
-from kvserver.cluster.bootstrap.formation import Applicant, Standing
+from kvserver.cluster.bootstrap.bootstrapper import query_statuses
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
+from kvserver.cluster.bootstrap.formation import Applicant, MachineStatus
 from kvserver.cluster.bootstrap.join_channel import call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken
 from kvserver.cluster.ca import (
@@ -48,7 +48,7 @@ from kvserver.system.bounded_input import read_file
 log = logging.getLogger("kvserver.cluster.upkeep")
 
 
-def due_request(config: Config, home: Home) -> SigningRequest | None:
+def due_request(config: Config, home: ClusterDir) -> SigningRequest | None:
     """Return a signing request if this machine's certificates are missing or due for renewal."""
     if not (home.path / MEMBERS_CA).exists():
         return None
@@ -58,33 +58,33 @@ def due_request(config: Config, home: Home) -> SigningRequest | None:
     return None if is_whole and not is_due else home.signing_request(config.name, hosts)
 
 
-def renew_alone(config: Config, home: Home) -> None:
+def renew_locally(config: Config, home: ClusterDir) -> None:
     """Renew a voter's certificates if due. This needs no peers, so a cluster can start after all have expired."""
     if home.has_keys() and (request := due_request(config, home)):
         _keep(home, Authorities(home.read(*PUBLIC, *KEYS)).sign_machine(request, member_id=home.record.id))
 
 
-def renew_at_start(config: Config, home: Home) -> None:
+def renew_at_start(config: Config, home: ClusterDir) -> None:
     """Like :func:`renew_locally`, but start even if the CA has expired, so that the data can be backed up."""
     try:
-        renew_alone(config, home)
+        renew_locally(config, home)
     except StartupError as error:
         if not (home.path / "member.crt").exists():
             raise
         _warn(str(error))
 
 
-def _keep(home: Home, files: PemFiles) -> None:
+def _keep(home: ClusterDir, files: PemFiles) -> None:
     home.write(only(files, MACHINE_CERTIFICATES))
     log.info("renewed the certificates of this machine")
 
 
-def _warn(trouble: str) -> None:
-    log.warning("tokens or certificates need attention: %s", trouble)
+def _warn(problem: str) -> None:
+    log.warning("tokens or certificates need attention: %s", problem)
 
 
 @dataclass(slots=True)
-class Upkeep:
+class CertRenewer:
     """Renews one member's certificates and keeps its cluster state files current.
 
     Attributes:
@@ -97,27 +97,27 @@ class Upkeep:
     given: Config
     config: Config
     engine: Engine
-    home: Home
+    home: ClusterDir
     ledger: TrustLedger
     signer: Signer
     healer: Healer
     on_removed: Callable[[], None]
     on_located: Callable[[int, tuple[str, ...]], None]
-    _told: set[str] = field(default_factory=set)
+    _reported: set[str] = field(default_factory=set)
     _has_admin_env: bool = False
     _paused_until: float = 0.0
 
     async def run(self) -> None:
         """Reconcile periodically until cancelled. Each problem is logged when it first appears."""
         while True:
-            await asyncio.sleep(limits.JOIN_UPKEEP_SECONDS)
+            await asyncio.sleep(limits.JOIN_POLL_SECONDS)
             try:
-                troubles = await self._look()
+                problems = await self._reconcile()
             except (KvError, StartupError, OSError, ValueError) as error:
-                troubles = {str(error)}
-            for trouble in sorted(troubles - self._told):
-                _warn(trouble)
-            self._told = troubles
+                problems = {str(error)}
+            for problem in sorted(problems - self._reported):
+                _warn(problem)
+            self._reported = problems
 
     def offer_admin_env(self) -> None:
         """Write ``admin.env`` once, if the member's client port is secured by the cluster's CAs."""
@@ -129,11 +129,11 @@ class Upkeep:
             self._has_admin_env = True
             log.info("kvctl and etcdctl work on this machine after: source %s", home.admin_env)
 
-    async def _look(self) -> set[str]:
+    async def _reconcile(self) -> set[str]:
         """Run the tasks that are due. Return the problems that need an operator."""
-        renew_alone(self.config, self.home)
+        renew_locally(self.config, self.home)
         if self.engine.is_leaderless:
-            return await self._report_back() if self.given.join else set()
+            return await self._check_in() if self.given.join else set()
         if not self.engine.background_tasks.is_published:
             return set()  # still catching up: its settings may be older than its files
         if not self.ledger.has_begun:
@@ -141,7 +141,7 @@ class Upkeep:
         await self._keep_record()
         if self.ledger.authorities():
             await self._keep_certificates()
-        return {self._token_trouble(), self._revocation_trouble()} - {""}
+        return {self._token_problem(), self._revocation_problem()} - {""}
 
     def note_first_token(self) -> None:
         """Write a statically bootstrapped member's record once there is a token, so it can restart with ``--join``."""
@@ -197,7 +197,7 @@ class Upkeep:
         if record != self.home.record:
             self.home.save(record)
         others = (one for one in engine.machine.membership.members() if one.member_id != engine.member_id)
-        self.home.note_others(self.given.join, [url for member in others for url in member.peer_urls])
+        self.home.save_peers(self.given.join, [url for member in others for url in member.peer_urls])
 
     async def _keep_certificates(self) -> None:
         home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()
@@ -222,7 +222,7 @@ class Upkeep:
             self._paused_until = asyncio.get_running_loop().time() + limits.JOIN_RENEWAL_PAUSE_SECONDS
             _warn("new certificates have wrong dates for this machine: the members' clocks differ")
 
-    def _token_trouble(self) -> str:
+    def _token_problem(self) -> str:
         path = self.given.token_file
         try:
             if not path or JoinToken.read(path).verifier() in self.ledger.tokens():
@@ -231,21 +231,21 @@ class Upkeep:
             return f"{error}; without a token this machine cannot join again after a loss"
         return f"the token in {path} is not valid in this cluster, so this machine cannot join again after a loss"
 
-    def _revocation_trouble(self) -> str:
+    def _revocation_problem(self) -> str:
         """Return advice if the revocation lists in this member's flags lack entries that the cluster has revoked."""
         wanted, path = self.ledger.authorities().get(CLIENTS_REVOKED), self.config.client_tls.crl_file
         if not wanted or path == str(self.home.path / CLIENTS_REVOKED):
             return ""
-        trouble = (
+        problem = (
             f"this member's own revocation lists lack what the cluster has revoked: give it {self.home.path}/*.crl"
         )
         try:
             own = revoked_serials(read_file(path, INPUT_LARGE_FILE_BYTES_MAX))
-            return "" if revoked_serials(wanted.encode()) <= own else trouble
+            return "" if revoked_serials(wanted.encode()) <= own else problem
         except FileNotFoundError:
-            return trouble
+            return problem
 
-    async def _report_back(self) -> set[str]:
+    async def _check_in(self) -> set[str]:
         """Ask the other machines in turn whether this member was removed, and for a renewal if one is due."""
         config, engine, home = self.config, self.engine, self.home
         token = JoinToken.read(self.given.token_file)
@@ -277,8 +277,8 @@ class Upkeep:
 
     async def _locate_members(self, urls: Sequence[str], token: JoinToken) -> None:
         """Report the members whose peer URLs differ from the recorded ones."""
-        answers, _ = await ask_standings(urls, token)
-        standings = [Standing.from_fields(answer["standing"]) for answer in answers.values() if answer["standing"]]
+        answers, _ = await query_statuses(urls, token)
+        standings = [MachineStatus.from_fields(answer["standing"]) for answer in answers.values() if answer["standing"]]
         machines = {one.machine for one in standings if one.cluster_id == self.engine.machine.headers.cluster_id}
         for member in self.engine.machine.membership.members():
             places = {machine.peer_urls for machine in machines if machine.id == member.member_id}

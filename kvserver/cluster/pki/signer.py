@@ -14,7 +14,7 @@ from functools import partial
 import orjson
 
 from kvserver.cluster.bootstrap.addresses import are_plain
-from kvserver.cluster.bootstrap.cluster_dir import Home
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
 from kvserver.cluster.bootstrap.join_channel import Json
 from kvserver.cluster.ca import KEYS, PUBLIC, Authorities, PemFiles, SigningRequest, only
 from kvserver.cluster.pki.trust_ledger import AUTHORITY, UNRECORDED, TrustLedger, holder_of
@@ -30,7 +30,7 @@ log = logging.getLogger("kvserver.cluster.signer")
 class Signer:
     """Signs and revokes certificates on one member. Failures raise ``KvError``."""
 
-    def __init__(self, engine: Engine, home: Home, ledger: TrustLedger) -> None:
+    def __init__(self, engine: Engine, home: ClusterDir, ledger: TrustLedger) -> None:
         self._engine = engine
         self._home = home
         self._ledger = ledger

@@ -128,11 +128,11 @@ class TrustLedger:
             return
         members = self._engine.machine.membership.members()
         others = [member for member in members if member.member_id != self._engine.member_id]
-        if reasons := list(filter(None, await asyncio.gather(*map(self._why_not, others)))):
+        if reasons := list(filter(None, await asyncio.gather(*map(self._unsupported_reason, others)))):
             raise KvError(f"all members have to run this release first: {'; '.join(reasons)}", Code.FAILED_PRECONDITION)
         await self.begin(changes)
 
-    async def _why_not(self, member: Member) -> str:
+    async def _unsupported_reason(self, member: Member) -> str:
         """Return why a member may not support settings, or "" if it does."""
         try:
             await outcome(partial(self._engine.transport.call, member.member_id, leader_calls.KNOWS_SETTINGS), b"")

@@ -555,7 +555,7 @@ class Engine:
         # A message wakes its receiver, which may take the CPU from this member while it serves clients. A peer that
         # made no recent request has no client waiting for the commit index, so its commit update is deferred and
         # piggybacked on the next entries.
-        lately = self._ticks - limits.ASKED_LATELY_TICKS
+        lately = self._ticks - limits.RECENT_FORWARD_TICKS
         asked = self._asked
         news = [
             message

@@ -120,7 +120,7 @@ class Port:
     def send_soon(self, messages: Sequence[Message]) -> None:
         """Send news of commits a little later, unless another append comes first."""
         if not self._news:
-            self._process.call_later(limits.PEER_NEWS_SECONDS, self._send_news)
+            self._process.call_later(limits.PEER_COMMIT_NOTIFY_SECONDS, self._send_news)
         for message in messages:
             self._news[message.to_id] = message
 

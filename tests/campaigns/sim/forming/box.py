@@ -14,13 +14,13 @@ from kvserver.cluster.autopilot.policy import (
 )
 from kvserver.cluster.bootstrap.formation import (
     Applicant,
-    Charter,
+    Bootstrap,
+    BootstrapBlocker,
+    BootstrapProposal,
     Formation,
-    Found,
-    Hindrance,
     Join,
+    MachineStatus,
     Promise,
-    Standing,
 )
 from kvserver.errors import Code, KvError, MemberNotFoundError
 from kvserver.node.core import log_records
@@ -49,7 +49,7 @@ class Volume:
 
     machine: Applicant
     was_member: bool = False
-    promise: Charter | None = None
+    promise: BootstrapProposal | None = None
     cluster_id: int = 0
     started_at: int = 0
     hard_state: HardState = field(default_factory=HardState)
@@ -107,13 +107,13 @@ class Box:
     def crash(self) -> None:
         """End the process."""
         self.raft = self.formation = None
-        self._answers: dict[str, Standing | None] | None = None
+        self._answers: dict[str, MachineStatus | None] | None = None
 
-    def standing(self) -> Standing | None:
+    def standing(self) -> MachineStatus | None:
         """Return what it answers to those who look for a cluster."""
         volume = self.volume
         if self.raft:
-            return Standing(volume.machine, promise=volume.promise, cluster_id=volume.cluster_id)
+            return MachineStatus(volume.machine, promise=volume.promise, cluster_id=volume.cluster_id)
         return self.formation.standing() if self.formation else None
 
     def tick(self) -> None:
@@ -140,7 +140,7 @@ class Box:
         if self.formation is None:
             self.formation = Formation(volume.machine, len(self.addresses), story.rng, promise=volume.promise)
         if self._answers is None:
-            self._answers, self._unasked = {}, list(self.formation.whom_to_ask(self.addresses))
+            self._answers, self._unasked = {}, list(self.formation.addresses_to_poll(self.addresses))
             self.round_began_at = story.now
         unasked, self._unasked = self._unasked, []
         for address in unasked:
@@ -152,19 +152,19 @@ class Box:
         if self._unasked or story.chance(2 * story.lateness):
             return
         answers, self._answers = self._answers, None
-        hindrance = Hindrance.OLD_TOKEN if story.now >= self.token_ends_at else Hindrance.NONE
+        hindrance = BootstrapBlocker.OLD_TOKEN if story.now >= self.token_ends_at else BootstrapBlocker.NONE
         step = self.formation.decide(
-            self.addresses, answers, Hindrance.FORMER_MEMBER if volume.was_member else hindrance
+            self.addresses, answers, BootstrapBlocker.FORMER_MEMBER if volume.was_member else hindrance
         )
         match step:
-            case Promise(charter):
-                story.judge.promises(self, charter)
-                volume.promise = charter
-                self.formation.promised(charter)
+            case Promise(proposal):
+                story.judge.promises(self, proposal)
+                volume.promise = proposal
+                self.formation.promised(proposal)
                 story.stepped(self)
-            case Found(charter):
-                story.judge.founds(self, charter)
-                self._enter(charter.cluster_id, charter)
+            case Bootstrap(proposal):
+                story.judge.founds(self, proposal)
+                self._enter(proposal.cluster_id, proposal)
             case Join(cluster_id, via):
                 self._apply(cluster_id, story.rng.choice(via))
             case _:
@@ -190,9 +190,9 @@ class Box:
             story.count("joined", self.address)
             self._enter(cluster_id, None)
 
-    def _enter(self, cluster_id: int, charter: Charter | None) -> None:
+    def _enter(self, cluster_id: int, proposal: BootstrapProposal | None) -> None:
         self.story.judge.enters(self)
-        self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, charter, self.story.now
+        self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, proposal, self.story.now
         self.story.cluster_of[self.id] = cluster_id
         self._start_raft()
         self.story.stepped(self)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvserver.cluster.autopilot.policy import SHRINKING, SIZE, MemberDecision
-from kvserver.cluster.bootstrap.formation import Charter
+from kvserver.cluster.bootstrap.formation import BootstrapProposal
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
@@ -34,7 +34,7 @@ def demand(holds: object, otherwise: str) -> None:
 class ClusterRecord:
     """What one cluster has committed."""
 
-    charter: Charter
+    proposal: BootstrapProposal
     log: list[Entry] = field(default_factory=list)
     voters: list[int] = field(default_factory=list)
     replaced_at: list[int] = field(default_factory=list)
@@ -57,34 +57,34 @@ class Judge:
         boxes = self._story.boxes
         return [box for box in boxes if box.volume.cluster_id and box.volume.started_at < asker.round_began_at]
 
-    def promises(self, box: Box, charter: Charter | None) -> None:
+    def promises(self, box: Box, proposal: BootstrapProposal | None) -> None:
         """Judge a promise, or the end of one."""
         if former := box.volume.promise:
             self._story.count("promise void", box.address)
             started = [other for other in self._holders(box) if other.volume.promise == former]
             demand(not started, "a promise to a cluster that has started was broken")
-        if charter:
-            self._story.count("promise", box.address, charter)
-            self._promised[box.id, charter.cluster_id] = set(box.addresses)
+        if proposal:
+            self._story.count("promise", box.address, proposal)
+            self._promised[box.id, proposal.cluster_id] = set(box.addresses)
 
-    def founds(self, box: Box, charter: Charter) -> None:
+    def founds(self, box: Box, proposal: BootstrapProposal) -> None:
         """Judge the start of a founder."""
         story = self._story
-        demand(box.id in [one.id for one in charter.founders], "an empty disk took the place of a founder")
-        if charter.cluster_id in self.records:
+        demand(box.id in [one.id for one in proposal.founders], "an empty disk took the place of a founder")
+        if proposal.cluster_id in self.records:
             return
-        story.count("founded anew, within the bounds" if self.records else "founded", box.address, charter)
+        story.count("founded anew, within the bounds" if self.records else "founded", box.address, proposal)
         demand(all(other.address not in box.addresses for other in self._holders(box)), "a second cluster")
         demand(story.now < box.token_ends_at, "founded with an old token")
-        founders = [story.owners[one.id] for one in charter.founders]
+        founders = [story.owners[one.id] for one in proposal.founders]
         demand({one.address for one in founders} == set(box.addresses), "the founders are not the listed machines")
-        for machine, founder in zip(charter.founders, founders, strict=True):
-            addresses = self._promised.get((machine.id, charter.cluster_id))
+        for machine, founder in zip(proposal.founders, founders, strict=True):
+            addresses = self._promised.get((machine.id, proposal.cluster_id))
             demand(addresses, "started without all promises")
             demand(addresses == set(box.addresses), "the founders had different lists")
             demand(founder.id != machine.id or not founder.volume.was_member, "a former member founded")
             demand(len(founders) == 1 or founder.url in story.routes, "a founder cannot be reached at its URL")
-        self.records[charter.cluster_id] = ClusterRecord(charter)
+        self.records[proposal.cluster_id] = ClusterRecord(proposal)
 
     def enters(self, box: Box) -> None:
         """Judge a machine that becomes a member."""
@@ -168,7 +168,7 @@ class Judge:
 
     def _has_kept_up(self, leader: Box, member_id: int) -> bool:
         ticks = self._story.now - leader.acknowledged_at.get(member_id, self._story.now)
-        return ticks >= self._story.times.well_seconds and self._was_heard(leader, member_id)
+        return ticks >= self._story.times.healthy_seconds and self._was_heard(leader, member_id)
 
     def applies(self, box: Box, entry: Entry) -> None:
         """Judge an entry that a member has applied. The first to apply a write acknowledges it."""

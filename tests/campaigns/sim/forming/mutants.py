@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 from unittest import mock
 
-from kvserver.cluster.autopilot.failure_detector import Contacts
+from kvserver.cluster.autopilot.failure_detector import FailureDetector
 from kvserver.cluster.autopilot.policy import HealingPolicy
 from kvserver.cluster.bootstrap.formation import Formation
 from kvserver.raft.core import Raft
@@ -57,8 +57,8 @@ BUGS = (
         "founds alone when the others are silent",
         "a second cluster",
         Formation.decide,
-        'return Wait(f"no answer',
-        'return Found(Charter(self._machine.id, (self._machine,))) or (f"',
+        'return Wait(f"no response',
+        'return Bootstrap(BootstrapProposal(self._machine.id, (self._machine,))) or (f"',
         84,
     ),
     Bug(
@@ -74,8 +74,8 @@ BUGS = (
         "starts when a majority has promised",
         "without all promises",
         Formation._propose,
-        "if one.promise != charter]",
-        "if one.promise != charter][1:]",
+        "if one.promise != proposal]",
+        "if one.promise != proposal][1:]",
         0,
     ),
     Bug(
@@ -98,7 +98,7 @@ BUGS = (
         "keeps a round in which a disk was wiped",
         "did not become whole",
         Formation._review,
-        "None if present[proposer.id].promise == charter else Promise(None)",
+        "None if present[proposer.id].promise == proposal else Promise(None)",
         "None",
         110,
     ),
@@ -106,8 +106,8 @@ BUGS = (
         "knows founders by address, not by id",
         "an empty disk took the place",
         Formation._follow,
-        "self._machine.id in _ids(charter.founders)",
-        "self._machine.peer_urls in [founder.peer_urls for founder in charter.founders]",
+        "self._machine.id in _ids(proposal.founders)",
+        "self._machine.peer_urls in [founder.peer_urls for founder in proposal.founders]",
         7,
     ),
     Bug(
@@ -116,17 +116,17 @@ BUGS = (
     Bug(
         "founds after the token's day",
         "old token",
-        Formation._unfit,
+        Formation._ineligibility,
         "if hindrance:",
-        "if hindrance is Hindrance.FORMER_MEMBER:",
+        "if hindrance is BootstrapBlocker.FORMER_MEMBER:",
         6,
     ),
     Bug(
         "founds after it was replaced",
         "a former member founded",
-        Formation._unfit,
+        Formation._ineligibility,
         "if hindrance:",
-        "if hindrance is Hindrance.OLD_TOKEN:",
+        "if hindrance is BootstrapBlocker.OLD_TOKEN:",
         280,
     ),
     Bug(
@@ -196,9 +196,9 @@ BUGS = (
     Bug(
         "does not wait for a spare to stay well",
         "without a replacement",
-        HealingPolicy._is_well,
-        ">= self._times.well_seconds",
-        "or self.contacts.is_present(member.member_id)",
+        HealingPolicy._is_healthy,
+        ">= self._times.healthy_seconds",
+        "or self.detector.is_present(member.member_id)",
         91,
     ),
     Bug(
@@ -222,14 +222,14 @@ BUGS = (
         "contact does not start the time anew",
         "too early",
         HealingPolicy._is_overdue,
-        "self.contacts.silent_seconds(member.member_id)",
+        "self.detector.silent_seconds(member.member_id)",
         "self._now",
         9,
     ),
     Bug(
         "loading a snapshot is no contact",
         "loads a snapshot",
-        Contacts.observe,
+        FailureDetector.observe,
         " or progress.state is ProgressState.SNAPSHOT",
         "",
         39,
@@ -255,7 +255,7 @@ BUGS = (
         "shrinks whoever is there",
         "majority was given away",
         HealingPolicy._shrink,
-        "if not self._can_do_without(leaving):",
+        "if not self._can_remove(leaving):",
         "if not (leaving := next(one for one in ordered if one.member_id != self._raft.id)):",
         43,
     ),

@@ -27,7 +27,7 @@ class Story:
             rng.choice((0, 4, 4, 9)),
             lapse_seconds=2,
             namesake_seconds=3,
-            well_seconds=1.5,
+            healthy_seconds=1.5,
             forget_seconds=5,
             window_seconds=25,
         )
